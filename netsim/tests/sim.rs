@@ -4,7 +4,7 @@
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
 use netsim::sim::plan::Plan;
 use netsim::sim::run::{TraceLevel, run};
-use netsim::sim::scale::cluster::Cluster;
+use netsim::sim::scale::cluster::BenchCluster;
 use std::path::Path;
 
 const SIZE: RunSize = RunSize { nodes: 5, secs: 60 };
@@ -65,7 +65,7 @@ fn plan_round_trips_through_toml() {
 #[test]
 fn new_cluster_has_three_voters_within_one_second() {
     for seed in 1..21 {
-        let secs = Cluster::time_to_three_voters(3, seed);
+        let secs = BenchCluster::time_to_three_voters(3, seed);
         println!("seed {seed}: {secs} s");
         assert!(secs <= 1.0, "seed {seed}: reaching three voters took {secs} s");
     }

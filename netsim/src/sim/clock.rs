@@ -6,6 +6,11 @@
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::time::{MonoTime, Now, WallTime};
 
+/// One millisecond in microseconds.
+pub const MS: u64 = 1_000;
+/// One second in microseconds.
+pub const SECOND: u64 = 1_000_000;
+
 /// The true wall time at the start of a run: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
 

@@ -3,8 +3,9 @@
 //! The test receives the events that a core would receive. The suites in `tests/conformance` run
 //! against both the simulated and the real drivers, so that the two cannot diverge.
 
+use super::clock::SECOND;
 use super::plan::{Conditions, Plan};
-use super::world::{SECOND, World};
+use super::world::World;
 use peer_core::io::{Event, PersistId};
 use peer_model::engine::{EngineOp, OpId};
 use peer_model::ids::NodeId;
@@ -51,22 +52,22 @@ impl DriverHarness {
             ops: Vec::new(),
             faults: Vec::new(),
         };
-        let mut world = World::new(plan);
-        world.captured_events = Some(Vec::new());
+        let mut world = World::new(&plan);
+        world.cluster.captured_events = Some(Vec::new());
         let mut harness = Self { world, received: (0..nodes).map(|_| VecDeque::new()).collect() };
         // The cores boot, but receive no events afterwards.
-        harness.advance_until(|harness| harness.world.running_cores().count() == nodes);
+        harness.advance_until(|harness| harness.world.cluster.nodes.running_cores().count() == nodes);
         harness
     }
 
     /// Runs until `done` returns true. Returns false on timeout.
     fn advance_until(&mut self, done: impl Fn(&Self) -> bool) -> bool {
-        let end = self.world.now + TIMEOUT_US;
+        let end = self.world.ctx.now + TIMEOUT_US;
         while !done(self) {
-            if self.world.now > end || !self.world.advance() {
+            if self.world.ctx.now > end || !self.world.advance(u64::MAX) {
                 return false;
             }
-            for (node, event) in self.world.captured_events.iter_mut().flat_map(|tap| tap.drain(..)) {
+            for (node, event) in self.world.cluster.captured_events.iter_mut().flat_map(|tap| tap.drain(..)) {
                 self.received[node].push_back(event);
             }
         }
@@ -82,64 +83,65 @@ impl DriverHarness {
 
     /// Returns the id of a node.
     pub fn id(&self, node: usize) -> NodeId {
-        self.world.nodes[node].id
+        self.world.cluster.nodes[node].id
     }
 
     /// Returns the index of the node with this id.
     pub fn index_of(&self, node: NodeId) -> Option<usize> {
-        self.world.index_of(node)
+        self.world.cluster.nodes.index_of(node)
     }
 
     /// Submits an operation to a node's engine.
     pub fn engine(&mut self, node: usize, op: OpId, operation: EngineOp) {
-        self.world.engine_submit(node, op, operation);
+        self.world.cluster.engine_submit(&mut self.world.ctx, node, op, operation);
     }
 
     /// Makes a node's engine unreachable, or reachable again. Its containers keep running.
     pub fn engine_outage(&mut self, node: usize, down: bool) {
         if down {
-            self.world.engine_down(node, TIMEOUT_US, false);
+            self.world.cluster.engine_down(&mut self.world.ctx, node, TIMEOUT_US, false);
         } else {
-            self.world.nodes[node].engine_back_at = self.world.now;
-            self.world.engine_recover(node);
+            let (engine, host) = self.world.cluster.nodes[node].engine_and_host();
+            engine.back_at = self.world.ctx.now;
+            engine.recover(&mut self.world.ctx, host);
         }
     }
 
     /// Issues a batch of disk writes. `is_retry` marks the retry after a failed write.
     pub fn persist(&mut self, node: usize, id: PersistId, writes: Writes, is_retry: bool) {
-        self.world.persist(node, id, writes, is_retry);
+        self.world.cluster.persist(&mut self.world.ctx, node, id, writes, is_retry);
     }
 
     /// Makes a node's disk full, or frees it.
     pub fn disk_full(&mut self, node: usize, full: bool) {
-        self.world.nodes[node].disk.full_until = if full { u64::MAX } else { 0 };
+        self.world.cluster.nodes[node].disk.full_until = if full { u64::MAX } else { 0 };
     }
 
     /// Returns the disk contents from which the node's agent would restart.
     pub fn disk(&self, node: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        self.world.nodes[node].disk.image().to_map()
+        self.world.cluster.nodes[node].disk.image().to_map()
     }
 
     /// Sends a datagram or a reliable message.
     pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
-        self.world.send(from, to, datagram, bytes);
+        self.world.cluster.net.send(&mut self.world.ctx, &self.world.cluster.nodes, from, to, datagram, bytes);
     }
 
     /// Ends a node's process, either gracefully or by a crash. The machine keeps running.
     pub fn stop(&mut self, node: usize, graceful: bool) {
-        self.world.stop_process(node, graceful, false);
+        self.world.cluster.stop_process(&mut self.world.ctx, node, graceful, false);
         self.received[node].clear();
     }
 
     /// Starts a node's agent again.
     pub fn start(&mut self, node: usize) {
-        self.world.start(node);
+        self.world.cluster.start(&mut self.world.ctx, node);
     }
 
     /// Makes node `by` reject all connections with `node`.
     pub fn ban(&mut self, by: usize, node: usize) {
-        let banned = self.world.nodes[node].id;
-        self.world.nodes[by].banned.insert(banned);
-        self.world.close_banned(by);
+        let banned = self.world.cluster.nodes[node].id;
+        self.world.cluster.nodes[by].banned.insert(banned);
+        self.world.cluster.net.close_banned(&mut self.world.ctx, &self.world.cluster.nodes, by);
     }
 }

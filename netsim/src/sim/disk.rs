@@ -72,13 +72,13 @@ pub struct Disk {
     pub full_until: u64,
     /// Whether the latest write has failed or will fail. Later writes also fail until the core
     /// retries it.
-    pub has_failed_write: bool,
+    has_failed_write: bool,
     /// Writes are slow until this time.
     pub slow_until: u64,
     /// Mean extra latency of a slow write.
     pub slow_us: u64,
     /// Completion time of the latest write. Writes complete in order.
-    pub busy_until: u64,
+    busy_until: u64,
 }
 
 impl Disk {
@@ -95,6 +95,20 @@ impl Disk {
     /// Returns the keys written since the previous call, or `None` if any key may have changed.
     pub fn take_touched_keys(&mut self) -> Option<IndexSet<Blob, FixedState>> {
         self.touched.replace(IndexSet::default())
+    }
+
+    /// Returns whether the next batch reaches the disk. After a failed write, none does until the
+    /// core retries.
+    pub fn accepts(&self, is_retry: bool) -> bool {
+        is_retry || !self.has_failed_write
+    }
+
+    /// Decides the outcome of the next batch. Returns when it finishes, and whether it fails.
+    pub fn schedule_write(&mut self, now: u64, is_retry: bool, mean_latency_us: u64, rng: &mut Rng) -> (u64, bool) {
+        let slow = if self.slow_until > now { rng.exponential(self.slow_us) } else { 0 };
+        self.has_failed_write = self.full_until > now || !self.accepts(is_retry);
+        self.busy_until = (now + 50 + rng.exponential(mean_latency_us) + slow).max(self.busy_until);
+        (self.busy_until, self.has_failed_write)
     }
 
     /// Queues a batch. It is not durable until it completes.

@@ -12,10 +12,12 @@
 //!
 //! Error texts end up in task statuses, so changing one changes the run hash.
 
+use super::clock::{Clock, MS, SECOND};
+use super::context::Context;
+use super::event::{EngineSimEvent, SimEvent};
 use super::rng::Rng;
 use super::trace::TimelineEvent;
-use super::world::{MS, SECOND, SimEvent, World};
-use peer_core::io::Event;
+use peer_core::Core;
 use peer_model::engine::*;
 use peer_model::ids::TaskId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -101,19 +103,59 @@ impl Container {
     }
 }
 
-struct PendingOp {
+/// An operation that the engine has not completed yet.
+pub struct PendingOp {
     op: OpId,
-    operation: EngineOp,
+    /// What the agent requested.
+    pub operation: EngineOp,
     submitted_at: u64,
     /// The generation of the agent that submitted the operation. 0 if it already got an error
     /// response.
     generation: u32,
 }
 
+/// The parts of a machine that its engine reads.
+#[derive(Clone, Copy)]
+pub struct Host<'a> {
+    /// The node's index.
+    pub node: usize,
+    /// The agent's current generation.
+    pub generation: u32,
+    /// The agent's core, if it is running.
+    pub core: Option<&'a Core>,
+    /// The machine's clocks.
+    pub clock: &'a Clock,
+}
+
+impl Host<'_> {
+    fn schedule_in(self, ctx: &mut Context, after: u64, event: EngineSimEvent) {
+        ctx.schedule_in(after, SimEvent::Engine { node: self.node, event });
+    }
+
+    fn schedule_at(self, ctx: &mut Context, at: u64, event: EngineSimEvent) {
+        ctx.schedule_at(at, SimEvent::Engine { node: self.node, event });
+    }
+
+    fn notify(self, ctx: &mut Context, event: EngineEvent) {
+        self.schedule_in(ctx, 0, EngineSimEvent::Notify(self.generation, Box::new(event)));
+    }
+
+    /// Sends the result of an operation to the agent, unless that has restarted since.
+    pub fn respond(self, ctx: &mut Context, pending: &PendingOp, result: Result<(), OpError>) {
+        if pending.generation == self.generation {
+            self.notify(ctx, EngineEvent::Done { op: pending.op, result });
+        }
+    }
+}
+
 /// One node's engine and driver. All times are true time in microseconds.
 pub struct Engine {
     /// Whether the engine is running.
     pub up: bool,
+    /// When the latest outage ends.
+    pub back_at: u64,
+    /// Mean latency of a simple operation.
+    mean_latency_us: u64,
     /// The engine processes no operations until this time.
     pub hung_until: u64,
     /// The containers by name.
@@ -142,46 +184,13 @@ pub struct Engine {
     pub operations: u64,
 }
 
-/// A scheduled event of the simulated engine.
-#[derive(Debug)]
-pub enum EngineSimEvent {
-    /// Processes the pending operation with this number.
-    Process(u64),
-    /// Delivers a driver event to the agent, if it is still in this generation.
-    Notify(u32, Box<EngineEvent>),
-    /// Delivers the container list to the agent, if it is still in this generation.
-    Snapshot(u32),
-    /// Triggers the periodic container list for this generation of the agent.
-    PeriodicList(u32),
-    /// A container exits.
-    Exits {
-        /// The container's name.
-        name: String,
-        /// The container's start count when the event was scheduled.
-        start_count: u32,
-        /// The exit code.
-        code: i64,
-    },
-    /// A container's health check produces a result.
-    Health {
-        /// The container's name.
-        name: String,
-        /// The container's start count when the event was scheduled.
-        start_count: u32,
-        /// Whether the check passed.
-        healthy: bool,
-    },
-    /// The driver tries to connect to the engine.
-    Connect,
-    /// The driver's timeout for a hung engine expires.
-    HangTimeout,
-}
-
 impl Engine {
     /// Creates a running engine without images or containers.
-    pub fn new(seed: u64, node: usize) -> Self {
+    pub fn new(seed: u64, node: usize, mean_latency_us: u64) -> Self {
         Self {
             up: true,
+            back_at: 0,
+            mean_latency_us,
             hung_until: 0,
             containers: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -222,267 +231,229 @@ impl Engine {
         EngineEvent::Observed(self.containers.iter().map(observed).collect())
     }
 
+    /// Returns the container with this name if it is running.
+    pub fn running_container(&self, name: &str) -> Option<&Container> {
+        self.containers.get(name).filter(|c| c.is_running())
+    }
+
     /// Returns the running containers of a task.
     pub fn running(&self, task: TaskId) -> impl Iterator<Item = &Container> {
         self.containers.values().filter(move |c| c.plan.task == task && c.is_running())
     }
-}
-
-fn info() -> EngineInfo {
-    EngineInfo {
-        version: "28.2".into(),
-        os: "linux".into(),
-        arch: "x86_64".into(),
-        nano_cpus: 4_000_000_000,
-        memory_bytes: 8 << 30,
-        labels: BTreeMap::new(),
-    }
-}
-
-impl World {
-    fn schedule_engine_event(&mut self, node: usize, after: u64, ev: EngineSimEvent) {
-        self.schedule_in(after, SimEvent::Engine { node, event: ev });
-    }
-
-    fn engine_notify(&mut self, node: usize, event: EngineEvent) {
-        let generation = self.nodes[node].generation;
-        self.schedule_engine_event(node, 0, EngineSimEvent::Notify(generation, Box::new(event)));
-    }
 
     /// Starts the driver for a new generation of the agent.
-    pub(super) fn engine_attach(&mut self, node: usize) {
-        let generation = self.nodes[node].generation;
-        let engine = &mut self.nodes[node].engine;
-        engine.reported_up = false;
-        engine.snapshot_at = None;
-        let after = 2 * MS + engine.rng.exponential(10 * MS);
-        self.schedule_engine_event(node, after, EngineSimEvent::Connect);
-        self.schedule_engine_event(node, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(generation));
+    pub fn attach(&mut self, ctx: &mut Context, host: Host<'_>) {
+        self.reported_up = false;
+        self.snapshot_at = None;
+        let after = 2 * MS + self.rng.exponential(10 * MS);
+        host.schedule_in(ctx, after, EngineSimEvent::Connect);
+        host.schedule_in(ctx, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(host.generation));
     }
 
-    pub(super) fn engine_submit(&mut self, node: usize, op: OpId, operation: EngineOp) {
-        let (now, generation, mean) = (self.now, self.nodes[node].generation, self.plan.conditions.engine_latency_us);
-        self.check_op_id(node, op);
-        self.check_engine_op(node, &operation);
-        let engine = &mut self.nodes[node].engine;
-        engine.operations += u64::from(!matches!(operation, EngineOp::List));
-        if !engine.reported_up {
+    /// Accepts an operation from the agent and schedules its processing.
+    pub fn submit(&mut self, ctx: &mut Context, host: Host<'_>, op: OpId, operation: EngineOp) {
+        let (now, generation, mean) = (ctx.now, host.generation, self.mean_latency_us);
+        self.operations += u64::from(!matches!(operation, EngineOp::List));
+        if !self.reported_up {
             let result = Err(OpError::Unreachable("no such engine".to_owned()));
-            self.engine_notify(node, EngineEvent::Done { op, result });
+            host.notify(ctx, EngineEvent::Done { op, result });
             return;
         }
         let duration = match &operation {
-            EngineOp::Pull { image, .. } if !engine.images.contains(image) => engine.rng.exponential(mean * 30),
-            EngineOp::Start { .. } => engine.rng.exponential(mean * 3),
+            EngineOp::Pull { image, .. } if !self.images.contains(image) => self.rng.exponential(mean * 30),
+            EngineOp::Start { .. } => self.rng.exponential(mean * 3),
             EngineOp::List => 2 * MS,
-            _ => engine.rng.exponential(mean),
+            _ => self.rng.exponential(mean),
         };
-        engine.last_op_number += 1;
-        let number = engine.last_op_number;
-        let mut at = (now + MS + duration).max(engine.hung_until);
+        self.last_op_number += 1;
+        let number = self.last_op_number;
+        let mut at = (now + MS + duration).max(self.hung_until);
         if let EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } = &operation {
-            let busy_until = engine.busy_until.entry(name.clone()).or_default();
+            let busy_until = self.busy_until.entry(name.clone()).or_default();
             at = at.max(*busy_until + 1);
             *busy_until = at;
         }
-        engine.pending.insert(number, PendingOp { op, operation, submitted_at: now, generation });
-        self.schedule_at(at, SimEvent::Engine { node, event: EngineSimEvent::Process(number) });
+        self.pending.insert(number, PendingOp { op, operation, submitted_at: now, generation });
+        host.schedule_at(ctx, at, EngineSimEvent::Process(number));
     }
 
-    pub(super) fn engine_event(&mut self, node: usize, ev: EngineSimEvent) {
-        match ev {
-            EngineSimEvent::Process(number) => self.engine_process(node, number),
-            EngineSimEvent::Notify(generation, event) => {
-                if self.nodes[node].generation == generation {
-                    self.dispatch(node, Event::Engine(*event));
-                }
-            }
+    /// Handles a scheduled event. Returns the event for the core, if there is one.
+    ///
+    /// [`EngineSimEvent::Process`] is ignored. The caller runs operations step by step, starting
+    /// with [`Engine::take_operation`], so that it can check invariants between the steps.
+    pub fn handle(&mut self, ctx: &mut Context, host: Host<'_>, event: EngineSimEvent) -> Option<EngineEvent> {
+        match event {
+            EngineSimEvent::Process(_) => {}
+            EngineSimEvent::Notify(generation, event) => return (host.generation == generation).then_some(*event),
             EngineSimEvent::Snapshot(generation) => {
-                let engine = &mut self.nodes[node].engine;
-                engine.snapshot_at = None;
-                if engine.reported_up
-                    && engine.up
-                    && engine.hung_until <= self.now
-                    && self.nodes[node].generation == generation
-                {
-                    let snapshot = self.nodes[node].engine.snapshot();
-                    self.dispatch(node, Event::Engine(snapshot));
-                }
+                self.snapshot_at = None;
+                let responds = self.reported_up && self.up && self.hung_until <= ctx.now;
+                return (responds && host.generation == generation).then(|| self.snapshot());
             }
             EngineSimEvent::PeriodicList(generation) => {
-                if self.nodes[node].generation == generation && self.nodes[node].core.is_some() {
-                    self.engine_schedule_snapshot(node, true);
-                    self.schedule_engine_event(node, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(generation));
+                if host.generation == generation && host.core.is_some() {
+                    self.schedule_snapshot(ctx, host, true);
+                    host.schedule_in(ctx, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(host.generation));
                 }
             }
-            EngineSimEvent::Exits { name, start_count, code } => {
-                self.engine_exit(node, &name, start_count, code, false)
-            }
+            EngineSimEvent::Exits { name, start_count, code } => self.exit(ctx, host, &name, start_count, code, false),
             EngineSimEvent::Health { name, start_count, healthy } => {
-                let now = self.now;
-                let engine = &mut self.nodes[node].engine;
+                let now = ctx.now;
                 if let Some(c) =
-                    engine.containers.get_mut(&name).filter(|c| c.start_count == start_count && c.is_running())
+                    self.containers.get_mut(&name).filter(|c| c.start_count == start_count && c.is_running())
                 {
                     let health = if healthy { Health::Healthy } else { Health::Unhealthy };
                     c.state = ContainerState::Running { health };
                     c.accepts_at = c.accepts_at.min(now);
-                    self.engine_schedule_snapshot(node, false);
+                    self.schedule_snapshot(ctx, host, false);
                 }
             }
-            EngineSimEvent::Connect => self.engine_connect(node),
+            EngineSimEvent::Connect => self.connect(ctx, host),
             EngineSimEvent::HangTimeout => {
-                if self.nodes[node].engine.hung_until > self.now {
-                    self.engine_disconnect(node, "no answer within 6 s", false);
+                if self.hung_until > ctx.now {
+                    self.disconnect(ctx, host, "no answer within 6 s");
                 }
             }
         }
+        None
     }
 
     /// Schedules a container list because something may have changed. If `force` is false, a fault
     /// can suppress it.
-    fn engine_schedule_snapshot(&mut self, node: usize, force: bool) {
-        let now = self.now;
-        let generation = self.nodes[node].generation;
-        let engine = &mut self.nodes[node].engine;
-        if !engine.reported_up || engine.snapshot_at.is_some() || (!force && engine.events_lost_until > now) {
+    fn schedule_snapshot(&mut self, ctx: &mut Context, host: Host<'_>, force: bool) {
+        let now = ctx.now;
+        if !self.reported_up || self.snapshot_at.is_some() || (!force && self.events_lost_until > now) {
             return;
         }
-        let at = now + CHANGE_DEBOUNCE_US + engine.rng.exponential(3 * MS);
-        engine.snapshot_at = Some(at);
-        self.schedule_at(at, SimEvent::Engine { node, event: EngineSimEvent::Snapshot(generation) });
+        let at = now + CHANGE_DEBOUNCE_US + self.rng.exponential(3 * MS);
+        self.snapshot_at = Some(at);
+        host.schedule_at(ctx, at, EngineSimEvent::Snapshot(host.generation));
     }
 
-    fn engine_connect(&mut self, node: usize) {
-        let (agent_down, generation) = (self.nodes[node].core.is_none(), self.nodes[node].generation);
-        let engine = &mut self.nodes[node].engine;
-        if !engine.up || engine.reported_up || engine.hung_until > self.now || agent_down {
+    fn connect(&mut self, ctx: &mut Context, host: Host<'_>) {
+        if !self.up || self.reported_up || self.hung_until > ctx.now || host.core.is_none() {
             return;
         }
-        engine.reported_up = true;
-        let outlived = generation > 1 && engine.containers.values().any(Container::is_running);
-        let snapshot = engine.snapshot();
+        self.reported_up = true;
+        let outlived = host.generation > 1 && self.containers.values().any(Container::is_running);
+        let snapshot = self.snapshot();
         if outlived {
-            self.coverage.hit("containers outlived an agent restart or an engine outage");
+            ctx.coverage.hit("containers outlived an agent restart or an engine outage");
         }
-        self.engine_notify(node, EngineEvent::Reachable(info()));
-        self.engine_notify(node, snapshot);
+        host.notify(ctx, EngineEvent::Reachable(info()));
+        host.notify(ctx, snapshot);
     }
 
-    /// Disconnects the driver and fails all pending operations. If `abort_pending` is true, each
-    /// one takes effect now or never. Otherwise they take effect later.
-    fn engine_disconnect(&mut self, node: usize, reason: &str, abort_pending: bool) {
-        let pending =
-            if abort_pending { std::mem::take(&mut self.nodes[node].engine.pending) } else { BTreeMap::new() };
-        for (_, pending) in pending {
-            if self.nodes[node].engine.rng.permille(500) {
-                // The driver never receives the real result.
-                let _ = self.engine_execute(node, &pending.operation);
-            }
-            self.engine_respond(node, &pending, Err(OpError::Unreachable(reason.to_owned())));
+    /// Disconnects the driver and fails all pending operations. They still take effect later.
+    pub fn disconnect(&mut self, ctx: &mut Context, host: Host<'_>, reason: &str) {
+        for pending in self.pending.values_mut() {
+            host.respond(ctx, pending, Err(OpError::Unreachable(reason.to_owned())));
+            // Suppress a second response when the operation runs.
+            pending.generation = 0;
         }
-        let late: Vec<(OpId, u32)> = self.nodes[node].engine.pending.values().map(|a| (a.op, a.generation)).collect();
-        for (op, generation) in late {
-            if generation == self.nodes[node].generation {
-                self.engine_notify(
-                    node,
-                    EngineEvent::Done { op, result: Err(OpError::Unreachable(reason.to_owned())) },
-                );
-            }
-        }
-        // These operations already got their error response. Suppress the response when they run
-        // later.
-        self.nodes[node].engine.pending.values_mut().for_each(|a| a.generation = 0);
-        if std::mem::take(&mut self.nodes[node].engine.reported_up) {
-            self.engine_notify(node, EngineEvent::Unreachable(reason.to_owned()));
+        if std::mem::take(&mut self.reported_up) {
+            host.notify(ctx, EngineEvent::Unreachable(reason.to_owned()));
         }
     }
 
-    pub(super) fn engine_down(&mut self, node: usize, duration_us: u64, kills_containers: bool) {
-        self.nodes[node].engine.up = false;
-        self.engine_disconnect(node, "connection refused", true);
-        if kills_containers {
-            let running: Vec<(String, u32)> = self.nodes[node]
-                .engine
-                .containers
-                .iter()
-                .filter(|(_, c)| c.is_running())
-                .map(|(name, c)| (name.clone(), c.start_count))
-                .collect();
-            for (name, start_count) in running {
-                self.engine_exit(node, &name, start_count, 137, true);
-            }
+    /// Begins an outage that lasts for `duration_us`. Returns the operations that it aborts.
+    pub fn go_down(&mut self, ctx: &Context, duration_us: u64) -> Vec<PendingOp> {
+        self.up = false;
+        self.back_at = ctx.now + duration_us;
+        std::mem::take(&mut self.pending).into_values().collect()
+    }
+
+    /// Ends all faults at the end of the fault phase.
+    pub fn end_faults(&mut self, ctx: &mut Context, host: Host<'_>) {
+        self.back_at = ctx.now;
+        self.hung_until = self.hung_until.min(ctx.now);
+        self.pulls_fail_until = 0;
+        self.starts_fail_until = 0;
+        self.replies_lost_until = 0;
+        self.events_lost_until = 0;
+        if !self.up {
+            self.recover(ctx, host);
         }
-        self.nodes[node].engine_back_at = self.now + duration_us;
-        self.schedule_in(duration_us, SimEvent::EngineRecovered { node });
     }
 
     /// Simulates a power loss: drops the pending operations and kills all containers.
-    pub(super) fn engine_power_cut(&mut self, node: usize) {
-        self.nodes[node].engine.pending.clear();
-        self.nodes[node].engine.busy_until.clear();
-        let running = self.nodes[node].engine.containers.iter().filter(|(_, c)| c.is_running());
-        let running: Vec<(String, u32)> = running.map(|(name, c)| (name.clone(), c.start_count)).collect();
-        for (name, start_count) in running {
-            self.engine_exit(node, &name, start_count, 137, true);
+    pub fn power_cut(&mut self, ctx: &mut Context, host: Host<'_>) {
+        self.pending.clear();
+        self.busy_until.clear();
+        self.kill_all(ctx, host);
+    }
+
+    /// Kills all running containers.
+    pub fn kill_all(&mut self, ctx: &mut Context, host: Host<'_>) {
+        for (name, start_count) in self.running_containers() {
+            self.exit(ctx, host, &name, start_count, 137, true);
         }
     }
 
-    pub(super) fn engine_recover(&mut self, node: usize) {
-        if self.nodes[node].engine_back_at > self.now {
-            return;
-        }
-        self.nodes[node].engine.up = true;
-        let after = self.nodes[node].engine.rng.exponential(300 * MS);
-        self.schedule_engine_event(node, after, EngineSimEvent::Connect);
-    }
-
-    pub(super) fn engine_hang(&mut self, node: usize, duration_us: u64) {
-        let until = self.nodes[node].engine.hung_until.max(self.now + duration_us);
-        self.nodes[node].engine.hung_until = until;
-        self.schedule_engine_event(node, HANG_TIMEOUT_US, EngineSimEvent::HangTimeout);
-        self.schedule_at(until + MS, SimEvent::Engine { node, event: EngineSimEvent::Connect });
-    }
-
-    fn engine_respond(&mut self, node: usize, pending: &PendingOp, result: Result<(), OpError>) {
-        if pending.generation == self.nodes[node].generation {
-            self.engine_notify(node, EngineEvent::Done { op: pending.op, result });
+    /// Kills the running container with the index `nth`, which wraps around.
+    pub fn kill_nth(&mut self, ctx: &mut Context, host: Host<'_>, nth: usize) {
+        let running = self.running_containers();
+        if let Some((name, start_count)) = running.get(nth % running.len().max(1)) {
+            self.exit(ctx, host, name, *start_count, 137, true);
         }
     }
 
-    fn engine_process(&mut self, node: usize, number: u64) {
-        let now = self.now;
-        let engine = &mut self.nodes[node].engine;
-        if engine.hung_until > now {
-            let until = engine.hung_until;
-            self.schedule_at(until, SimEvent::Engine { node, event: EngineSimEvent::Process(number) });
+    /// Returns the name and the start count of each running container.
+    fn running_containers(&self) -> Vec<(String, u32)> {
+        self.containers.iter().filter(|(_, c)| c.is_running()).map(|(name, c)| (name.clone(), c.start_count)).collect()
+    }
+
+    /// Ends an outage, unless a later one is still active.
+    pub fn recover(&mut self, ctx: &mut Context, host: Host<'_>) {
+        if self.back_at > ctx.now {
             return;
         }
-        let Some(pending) = engine.pending.remove(&number) else { return };
-        if let Some(wait) = self.engine_remaining_wait(node, &pending) {
-            // The stop or the probe has not finished yet.
-            self.nodes[node].engine.pending.insert(number, pending);
-            self.schedule_engine_event(node, wait, EngineSimEvent::Process(number));
-            return;
+        self.up = true;
+        let after = self.rng.exponential(300 * MS);
+        host.schedule_in(ctx, after, EngineSimEvent::Connect);
+    }
+
+    /// Stops processing operations for `duration_us`.
+    pub fn hang(&mut self, ctx: &mut Context, host: Host<'_>, duration_us: u64) {
+        let until = self.hung_until.max(ctx.now + duration_us);
+        self.hung_until = until;
+        host.schedule_in(ctx, HANG_TIMEOUT_US, EngineSimEvent::HangTimeout);
+        host.schedule_at(ctx, until + MS, EngineSimEvent::Connect);
+    }
+
+    /// Removes the pending operation with this number, so that the caller can run it. If the engine
+    /// hangs, postpones the operation instead.
+    pub fn take_operation(&mut self, ctx: &mut Context, host: Host<'_>, number: u64) -> Option<PendingOp> {
+        if self.hung_until > ctx.now {
+            host.schedule_at(ctx, self.hung_until, EngineSimEvent::Process(number));
+            return None;
         }
-        let result = self.engine_execute(node, &pending.operation);
-        let lost = self.nodes[node].engine.replies_lost_until > now && !matches!(pending.operation, EngineOp::List);
-        if lost && self.nodes[node].engine.rng.permille(500) {
-            self.coverage.hit("an engine response was lost");
-            self.engine_respond(node, &pending, Err(OpError::Unreachable("broken pipe".to_owned())));
-            return;
+        self.pending.remove(&number)
+    }
+
+    /// Puts back a stop or a probe that has not finished yet, and polls it again after `wait`.
+    pub fn postpone(&mut self, ctx: &mut Context, host: Host<'_>, number: u64, pending: PendingOp, wait: u64) {
+        self.pending.insert(number, pending);
+        host.schedule_in(ctx, wait, EngineSimEvent::Process(number));
+    }
+
+    /// Sends the result of an operation to the agent, unless a fault loses it.
+    pub fn finish(&mut self, ctx: &mut Context, host: Host<'_>, pending: &PendingOp, mut result: Result<(), OpError>) {
+        let may_be_lost = self.replies_lost_until > ctx.now && !matches!(pending.operation, EngineOp::List);
+        if may_be_lost && self.rng.permille(500) {
+            ctx.coverage.hit("an engine response was lost");
+            result = Err(OpError::Unreachable("broken pipe".to_owned()));
         }
-        self.engine_respond(node, &pending, result);
+        host.respond(ctx, pending, result);
     }
 
     /// Starts or continues a stop or a probe. Returns the time until it should be polled again, or
     /// `None` if the operation can complete now.
-    fn engine_remaining_wait(&mut self, node: usize, pending: &PendingOp) -> Option<u64> {
-        let now = self.now;
+    pub fn remaining_wait(&mut self, ctx: &mut Context, host: Host<'_>, pending: &PendingOp) -> Option<u64> {
+        let now = ctx.now;
         match &pending.operation {
             EngineOp::Stop { name, grace, signal } => {
-                let engine = &mut self.nodes[node].engine;
-                let container = engine.containers.get_mut(name).filter(|c| c.is_running())?;
+                let container = self.containers.get_mut(name).filter(|c| c.is_running())?;
                 if container.stopping {
                     return Some(20 * MS);
                 }
@@ -498,19 +469,14 @@ impl World {
                     _ if killed => MS,
                     (true, _) => grace,
                     (false, true) => grace.min(400 * MS),
-                    (false, false) => engine.rng.exponential(60 * MS).min(grace),
+                    (false, false) => self.rng.exponential(60 * MS).min(grace),
                 };
                 let code = if ignores_sigterm || killed { 137 } else { 0 };
-                self.check_stop(node, name);
-                self.schedule_engine_event(
-                    node,
-                    duration,
-                    EngineSimEvent::Exits { name: name.clone(), start_count, code },
-                );
+                host.schedule_in(ctx, duration, EngineSimEvent::Exits { name: name.clone(), start_count, code });
                 Some(duration + MS)
             }
             EngineOp::Probe { name, port, timeout: within } => {
-                let container = self.nodes[node].engine.containers.get(name)?;
+                let container = self.containers.get(name)?;
                 let opens = match container.state {
                     ContainerState::Exited { .. } => return None,
                     ContainerState::Running { .. } if *port != CLOSED_PORT => container.accepts_at,
@@ -525,37 +491,35 @@ impl World {
 
     /// Applies an operation to the engine. The caller decides whether the agent receives the
     /// result.
-    fn engine_execute(&mut self, node: usize, operation: &EngineOp) -> Result<(), OpError> {
+    pub fn execute(&mut self, ctx: &mut Context, host: Host<'_>, operation: &EngineOp) -> Result<(), OpError> {
         let refused = |text: String| Err(OpError::Refused(text));
-        let now = self.now;
-        let generation = self.nodes[node].generation;
-        let engine = &mut self.nodes[node].engine;
+        let now = ctx.now;
         match operation {
             EngineOp::Pull { image, .. } => {
                 if ImageBehavior::from_name(image) == ImageBehavior::Missing {
                     return refused(format!("manifest for {image} not found"));
                 }
-                if engine.pulls_fail_until > now && !engine.images.contains(image) {
+                if self.pulls_fail_until > now && !self.images.contains(image) {
                     return refused(format!("pulling {image}: registry unreachable"));
                 }
-                engine.images.insert(image.clone());
+                self.images.insert(image.clone());
                 Ok(())
             }
             EngineOp::Create(plan) => {
-                let core = self.nodes[node].core.as_ref();
-                let published =
-                    core.and_then(|c| c.inspect().store().service(plan.service)).is_none_or(|s| !s.ports.is_empty());
-                let engine = &mut self.nodes[node].engine;
-                if let Some(existing) = engine.containers.get(&plan.name) {
+                let published = host
+                    .core
+                    .and_then(|c| c.inspect().store().service(plan.service))
+                    .is_none_or(|s| !s.ports.is_empty());
+                if let Some(existing) = self.containers.get(&plan.name) {
                     let same = existing.plan.task == plan.task && existing.plan.attempt == plan.attempt;
                     return if same { Ok(()) } else { refused(format!("{} is already in use", plan.name)) };
                 }
                 let image = &plan.spec.container.image;
-                if !engine.images.contains(image) {
+                if !self.images.contains(image) {
                     return refused(format!("No such image: {image}"));
                 }
-                engine.addresses = engine.addresses.wrapping_add(1);
-                let [high, low] = engine.addresses.to_be_bytes();
+                self.addresses = self.addresses.wrapping_add(1);
+                let [high, low] = self.addresses.to_be_bytes();
                 let container = Container {
                     id: format!("{:x}-{}", plan.task.as_u128(), plan.attempt),
                     behavior: ImageBehavior::from_name(&plan.spec.container.image),
@@ -569,47 +533,45 @@ impl World {
                     published,
                     address: Some(IpAddr::V4(Ipv4Addr::new(172, 17, high, low))),
                 };
-                engine.containers.insert(plan.name.clone(), container);
-                self.engine_schedule_snapshot(node, false);
+                self.containers.insert(plan.name.clone(), container);
+                self.schedule_snapshot(ctx, host, false);
                 Ok(())
             }
-            EngineOp::Start { name } => self.engine_start(node, name),
+            EngineOp::Start { name } => self.start(ctx, host, name),
             EngineOp::Stop { .. } => Ok(()),
             EngineOp::Remove { name } => {
-                if let Some(c) = engine.containers.get(name)
+                if let Some(c) = self.containers.get(name)
                     && c.is_running()
                 {
                     let start_count = c.start_count;
-                    self.check_stop(node, name);
-                    self.engine_exit(node, name, start_count, 137, false);
+                    self.exit(ctx, host, name, start_count, 137, false);
                 }
-                if self.nodes[node].engine.containers.remove(name).is_some() {
-                    self.engine_schedule_snapshot(node, false);
-                    self.end_probes(node, name);
+                if self.containers.remove(name).is_some() {
+                    self.schedule_snapshot(ctx, host, false);
+                    self.end_probes(ctx, host, name);
                 }
                 Ok(())
             }
-            EngineOp::Probe { name, port, .. } => match engine.containers.get(name).map(|c| (&c.state, c.accepts_at)) {
+            EngineOp::Probe { name, port, .. } => match self.containers.get(name).map(|c| (&c.state, c.accepts_at)) {
                 None => refused(format!("No such container: {name}")),
                 Some((ContainerState::Exited { code, .. }, _)) => refused(format!("the container exited with {code}")),
                 Some((ContainerState::Running { .. }, opened)) if opened <= now && *port != CLOSED_PORT => Ok(()),
                 Some(_) => Err(OpError::TimedOut(format!("port {port} accepted no connection"))),
             },
             EngineOp::List => {
-                let snapshot = engine.snapshot();
-                self.schedule_engine_event(node, 0, EngineSimEvent::Notify(generation, Box::new(snapshot)));
+                let snapshot = self.snapshot();
+                host.schedule_in(ctx, 0, EngineSimEvent::Notify(host.generation, Box::new(snapshot)));
                 Ok(())
             }
         }
     }
 
-    fn engine_start(&mut self, node: usize, name: &str) -> Result<(), OpError> {
-        let now = self.now;
-        let engine = &mut self.nodes[node].engine;
-        let fails = engine.starts_fail_until > now && engine.rng.permille(600);
-        let (quick, slow) = (engine.rng.exponential(150 * MS), engine.rng.between(SECOND, 6 * SECOND));
-        let (crash_after, exits_cleanly) = (engine.rng.exponential(300 * MS), engine.rng.permille(200));
-        let Some(c) = engine.containers.get_mut(name) else {
+    fn start(&mut self, ctx: &mut Context, host: Host<'_>, name: &str) -> Result<(), OpError> {
+        let now = ctx.now;
+        let fails = self.starts_fail_until > now && self.rng.permille(600);
+        let (quick, slow) = (self.rng.exponential(150 * MS), self.rng.between(SECOND, 6 * SECOND));
+        let (crash_after, exits_cleanly) = (self.rng.exponential(300 * MS), self.rng.permille(200));
+        let Some(c) = self.containers.get_mut(name) else {
             return Err(OpError::Refused(format!("No such container: {name}")));
         };
         if c.is_running() {
@@ -617,12 +579,12 @@ impl World {
         }
         let ports: Vec<u16> = c.plan.host_ports.iter().map(|p| p.published).filter(|p| *p != 0).collect();
         let binds = |c: &Container| c.is_running() && c.plan.host_ports.iter().any(|p| ports.contains(&p.published));
-        if engine.containers.values().any(binds) {
+        if self.containers.values().any(binds) {
             return Err(OpError::Refused(
                 "driver failed programming external connectivity: port is already allocated".to_owned(),
             ));
         }
-        let Some(c) = engine.containers.get_mut(name) else { return Ok(()) };
+        let Some(c) = self.containers.get_mut(name) else { return Ok(()) };
         if fails {
             return Err(OpError::Refused("OCI runtime create failed".to_owned()));
         }
@@ -642,66 +604,65 @@ impl World {
             _ => now + quick,
         };
         let (start_count, behavior, ready) = (c.start_count, c.behavior, c.accepts_at);
-        let task = c.plan.task;
-        let (at, image) = (self.now, &c.plan.spec.container.image);
-        self.trace.mark(at, || TimelineEvent::Container {
-            node,
+        let image = &c.plan.spec.container.image;
+        ctx.mark(|| TimelineEvent::Container {
+            node: host.node,
             task: c.plan.name.clone(),
             image: image.clone(),
             running: true,
         });
         if behavior == ImageBehavior::Crashing {
             let code = i64::from(!exits_cleanly);
-            self.schedule_engine_event(
-                node,
-                crash_after,
-                EngineSimEvent::Exits { name: name.to_owned(), start_count, code },
-            );
+            host.schedule_in(ctx, crash_after, EngineSimEvent::Exits { name: name.to_owned(), start_count, code });
         } else if let Some(check) = health_check {
             let interval = check.interval.max(Duration::from_millis(200)).as_micros() as u64;
             let healthy = behavior != ImageBehavior::NeverReady;
             let at = if healthy { ready.max(now + interval) } else { now + interval * u64::from(check.retries.max(1)) };
-            self.schedule_at(
-                at,
-                SimEvent::Engine {
-                    node,
-                    event: EngineSimEvent::Health { name: name.to_owned(), start_count, healthy },
-                },
-            );
+            host.schedule_at(ctx, at, EngineSimEvent::Health { name: name.to_owned(), start_count, healthy });
         }
-        self.engine_schedule_snapshot(node, false);
-        self.check_started(node, task);
+        self.schedule_snapshot(ctx, host, false);
         Ok(())
     }
 
-    pub(super) fn engine_exit(&mut self, node: usize, name: &str, start_count: u32, code: i64, killed: bool) {
-        let wall = self.nodes[node].clock.now(self.now).wall;
-        let engine = &mut self.nodes[node].engine;
-        let Some(c) = engine.containers.get_mut(name).filter(|c| c.start_count == start_count && c.is_running()) else {
+    /// Ends a container, unless it has been restarted since `start_count`.
+    fn exit(&mut self, ctx: &mut Context, host: Host<'_>, name: &str, start_count: u32, code: i64, killed: bool) {
+        let wall = host.clock.now(ctx.now).wall;
+        let Some(c) = self.containers.get_mut(name).filter(|c| c.start_count == start_count && c.is_running()) else {
             return;
         };
         c.state = ContainerState::Exited { code, error: String::new(), at: wall };
         c.accepts_at = u64::MAX;
         c.killed = killed;
-        let (at, image) = (self.now, &c.plan.spec.container.image);
-        self.trace.mark(at, || TimelineEvent::Container {
-            node,
+        let image = &c.plan.spec.container.image;
+        ctx.mark(|| TimelineEvent::Container {
+            node: host.node,
             task: c.plan.name.clone(),
             image: image.clone(),
             running: false,
         });
-        self.engine_schedule_snapshot(node, false);
-        self.end_probes(node, name);
+        self.schedule_snapshot(ctx, host, false);
+        self.end_probes(ctx, host, name);
     }
 
     /// Wakes the pending readiness probes of a container that has exited or was removed, so that
     /// they fail immediately.
-    fn end_probes(&mut self, node: usize, name: &str) {
+    fn end_probes(&self, ctx: &mut Context, host: Host<'_>, name: &str) {
         let is_probe = |a: &PendingOp| matches!(&a.operation, EngineOp::Probe { name: probed, .. } if probed == name);
-        let pending = self.nodes[node].engine.pending.iter();
+        let pending = self.pending.iter();
         let numbers: Vec<u64> = pending.filter(|(_, a)| is_probe(a)).map(|(number, _)| *number).collect();
         for number in numbers {
-            self.schedule_engine_event(node, MS, EngineSimEvent::Process(number));
+            host.schedule_in(ctx, MS, EngineSimEvent::Process(number));
         }
+    }
+}
+
+fn info() -> EngineInfo {
+    EngineInfo {
+        version: "28.2".into(),
+        os: "linux".into(),
+        arch: "x86_64".into(),
+        nano_cpus: 4_000_000_000,
+        memory_bytes: 8 << 30,
+        labels: BTreeMap::new(),
     }
 }

@@ -22,12 +22,13 @@ pub struct EventQueue<E> {
     count: u64,
 }
 
-impl<E> EventQueue<E> {
-    /// Creates an empty queue.
-    pub fn new() -> Self {
+impl<E> Default for EventQueue<E> {
+    fn default() -> Self {
         Self { soon: Heap::new(), later: Heap::new(), events: Vec::new(), vacant: Vec::new(), count: 0 }
     }
+}
 
+impl<E> EventQueue<E> {
     /// Schedules `event` for the time `now + after`.
     #[inline]
     pub fn push(&mut self, now: u64, after: u64, event: E) {
@@ -78,7 +79,7 @@ mod tests {
 
     #[test]
     fn events_pop_in_time_then_insertion_order_across_both_heaps() {
-        let mut queue = EventQueue::new();
+        let mut queue = EventQueue::default();
         queue.push(0, SOON_US + 1, "last");
         queue.push(0, SOON_US, "second");
         queue.push(0, 7, "void");

@@ -6,21 +6,42 @@
 //! A run has two phases. In the fault phase, the plan's operations and faults occur. In the
 //! convergence phase, the faults have ended and the cluster must reach its desired state. "True
 //! time" is the simulator's own clock, in microseconds; each node sees a skewed version of it.
+//!
+//! From the top down:
+//!
+//! - `world` is the event loop. Start reading there.
+//! - `workload`, `faults` and `clients` act on the cluster from outside.
+//! - `cluster` runs the cores and executes their effects.
+//! - `check` holds the invariant checks.
+//! - `net` and `node` simulate the network and the machines. A machine has a `clock`, a `disk`, an
+//!   `engine` and a `mesh`.
+//! - `context` holds the time, the queue of `event`s and the results of the run.
+//!
+//! The public modules create plans ([`generate`], [`shrink`]), run them ([`run`], [`scale`]) and
+//! present the results ([`trace`], [`timeline`], [`coverage`]).
 
 mod check;
+mod clients;
 mod clock;
+mod cluster;
 pub mod conformance;
+mod context;
 pub mod coverage;
 pub mod detection_rates;
 mod disk;
 mod engine;
+mod event;
 mod event_queue;
 mod faults;
 pub mod generate;
 pub(crate) mod hash;
 mod mesh;
+mod metrics;
 mod net;
+mod node;
+mod notices;
 pub mod plan;
+mod requests;
 pub(crate) mod rng;
 pub mod run;
 pub mod scale;

@@ -5,10 +5,14 @@
 //! until they arrive. It closes after an idle timeout, so it can be half-open for a while after the
 //! peer has stopped.
 
+use super::clock::{MS, SECOND};
+use super::context::Context;
+use super::event::SimEvent;
+use super::metrics::{self, Traffic};
+use super::node::Nodes;
+use super::plan::{Conditions, Plan};
 use super::rng::Rng;
-use super::scale::metrics::{self, Traffic};
 use super::trace::TimelineEvent;
-use super::world::{MS, SECOND, SimEvent, World};
 use peer_core::io::Event;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::codec;
@@ -58,6 +62,7 @@ pub struct Net {
     /// contacts few others.
     links: Vec<Option<Box<Link>>>,
     rng: Rng,
+    conditions: Conditions,
     /// Current packet loss rate in permille.
     pub loss_permille: u32,
     /// Extra one-way latency from a fault.
@@ -73,18 +78,21 @@ pub struct Net {
     pub sent: u64,
     /// Total number of bytes sent.
     pub bytes: u64,
-    pub(super) traffic: Traffic,
+    /// The messages sent, by kind.
+    pub traffic: Traffic,
 }
 
 impl Net {
     /// Creates a network without connections or faults.
-    pub fn new(nodes: usize, seed: u64, loss_permille: u32) -> Self {
+    pub fn new(plan: &Plan) -> Self {
+        let nodes = plan.total_nodes();
         let links = (0..nodes * nodes).map(|_| None).collect();
         Self {
             nodes,
             links,
-            rng: Rng::for_purpose(seed, "net"),
-            loss_permille,
+            rng: Rng::for_purpose(plan.seed, "net"),
+            conditions: plan.conditions.clone(),
+            loss_permille: plan.conditions.loss_permille,
             extra_us: 0,
             bytes_per_s: 0,
             redeliver_permille: 0,
@@ -93,6 +101,20 @@ impl Net {
             bytes: 0,
             traffic: Traffic::default(),
         }
+    }
+
+    /// Returns the packet loss rate to that of the plan's conditions.
+    pub fn end_packet_loss(&mut self) {
+        self.loss_permille = self.conditions.loss_permille;
+    }
+
+    /// Ends all network faults except partitions.
+    pub fn end_degradations(&mut self) {
+        self.end_packet_loss();
+        self.extra_us = 0;
+        self.bytes_per_s = 0;
+        self.redeliver_permille = 0;
+        self.stalls.clear();
     }
 
     fn link(&mut self, from: usize, to: usize) -> &mut Link {
@@ -133,45 +155,29 @@ impl Net {
     pub fn is_cut_any(&self, a: usize, b: usize) -> bool {
         self.is_cut(a, b) || self.is_cut(b, a)
     }
-}
 
-/// Returns a label for the messages that the timeline shows: election and leave messages.
-fn timeline_label(bytes: &[u8]) -> Option<&'static str> {
-    match codec::decode(bytes, MAX_MESSAGE_BYTES).ok()? {
-        Message::Lease(LeaseMessage::Prepare { .. }) => Some("prepare"),
-        Message::Lease(LeaseMessage::Promise { .. }) => Some("promise"),
-        Message::Lease(LeaseMessage::Rejected { .. }) => Some("rejected: lease is held"),
-        Message::Lease(LeaseMessage::StaleVoterSet { .. }) => Some("rejected: newer voter set"),
-        Message::Lease(LeaseMessage::Release { .. }) => Some("release"),
-        Message::Leaving { .. } => Some("leaving"),
-        _ => None,
-    }
-}
-
-impl World {
     /// Returns a random one-way latency in microseconds.
     pub fn latency(&mut self) -> u64 {
-        let conditions = &self.plan.conditions;
-        conditions.min_latency_us + self.net.rng.exponential(conditions.jitter_us) + self.net.extra_us
+        let conditions = &self.conditions;
+        conditions.min_latency_us + self.rng.exponential(conditions.jitter_us) + self.extra_us
     }
 
     fn is_packet_lost(&mut self) -> bool {
-        let chance = self.net.loss_permille;
-        self.net.rng.permille(chance)
+        self.rng.permille(self.loss_permille)
     }
 
     /// Sends a datagram or a reliable message, and dials the link first if necessary.
-    pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
-        self.net.sent += 1;
-        self.net.bytes += bytes.len() as u64;
-        metrics::count(&mut self.net.traffic, &bytes);
-        if self.nodes[from].banned.contains(&self.nodes[to].id) {
+    pub fn send(&mut self, ctx: &mut Context, nodes: &Nodes, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
+        self.sent += 1;
+        self.bytes += bytes.len() as u64;
+        metrics::count(&mut self.traffic, &bytes);
+        if nodes[from].banned.contains(&nodes[to].id) {
             return;
         }
-        match &mut self.net.link(from, to).state {
+        match &mut self.link(from, to).state {
             LinkState::Up { generation } => {
                 let generation = *generation;
-                self.transmit(from, to, generation, datagram, bytes);
+                self.transmit(ctx, nodes, (from, to), generation, datagram, bytes);
             }
             LinkState::Dialing(queue) => {
                 queue.push((datagram, bytes));
@@ -180,7 +186,7 @@ impl World {
                 }
             }
             LinkState::Idle => {
-                let link = self.net.link(from, to);
+                let link = self.link(from, to);
                 link.epoch += 1;
                 link.state = LinkState::Dialing(vec![(datagram, bytes)]);
                 let epoch = link.epoch;
@@ -188,35 +194,46 @@ impl World {
                 while delay < HANDSHAKE_TIMEOUT_US && (self.is_packet_lost() || self.is_packet_lost()) {
                     delay += 200 * MS;
                 }
-                self.schedule_in(delay, SimEvent::Dialed { from, to, epoch, began: self.now });
+                ctx.schedule_in(delay, SimEvent::Dialed { from, to, epoch, began: ctx.now });
             }
         }
     }
 
-    pub(super) fn finish_dial(&mut self, from: usize, to: usize, epoch: u32, began: u64) {
-        if self.net.link(from, to).epoch != epoch || !matches!(self.net.link(from, to).state, LinkState::Dialing(_)) {
-            return;
+    /// Completes or retries a handshake. Returns an event for the core of `from` if the peer
+    /// rejected it as removed.
+    pub fn finish_dial(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        from: usize,
+        to: usize,
+        epoch: u32,
+        began: u64,
+    ) -> Option<Event> {
+        if self.link(from, to).epoch != epoch || !matches!(self.link(from, to).state, LinkState::Dialing(_)) {
+            return None;
         }
-        let (local_id, peer_id) = (self.nodes[from].id, self.nodes[to].id);
-        let refused = self.nodes[to].banned.contains(&local_id) || self.nodes[from].banned.contains(&peer_id);
-        let reachable =
-            self.nodes[to].core.is_some() && !self.net.is_cut_any(from, to) && self.nodes[to].paused_until <= self.now;
+        let (local_id, peer_id) = (nodes[from].id, nodes[to].id);
+        let refused = nodes[to].banned.contains(&local_id) || nodes[from].banned.contains(&peer_id);
+        let reachable = nodes[to].core.is_some() && !self.is_cut_any(from, to) && nodes[to].paused_until <= ctx.now;
         if !reachable || refused {
             let until = began + HANDSHAKE_TIMEOUT_US;
-            if !refused && until > self.now {
+            if !refused && until > ctx.now {
                 // Retry the handshake with backoff until it times out.
-                let backoff = (self.now - began).max(50 * MS);
-                self.schedule_in(backoff.min(until - self.now), SimEvent::Dialed { from, to, epoch, began });
-                return;
+                let backoff = (ctx.now - began).max(50 * MS);
+                ctx.schedule_in(backoff.min(until - ctx.now), SimEvent::Dialed { from, to, epoch, began });
+                return None;
             }
-            self.net.link(from, to).state = LinkState::Idle;
-            if reachable && self.nodes[to].banned.contains(&local_id) {
-                self.reject_removed_node(from, to);
+            self.link(from, to).state = LinkState::Idle;
+            if reachable && nodes[to].banned.contains(&local_id) {
+                ctx.log(Some(from), || format!("n{to} rejected the connection: this node was removed"));
+                ctx.coverage.hit("a removed node had its connection rejected");
+                return Some(Event::RejectedAsRemoved { by: peer_id });
             }
-            return;
+            return None;
         }
-        let (local_generation, peer_generation) = (self.nodes[from].generation, self.nodes[to].generation);
-        let link = self.net.link(from, to);
+        let (local_generation, peer_generation) = (nodes[from].generation, nodes[to].generation);
+        let link = self.link(from, to);
         let queue = match std::mem::replace(&mut link.state, LinkState::Up { generation: peer_generation }) {
             LinkState::Dialing(queue) => queue,
             _ => Vec::new(),
@@ -224,7 +241,7 @@ impl World {
         link.closes_at = None;
         // The peer uses the same connection. It replaces any connection to an earlier generation of
         // this node.
-        let reverse = self.net.link(to, from);
+        let reverse = self.link(to, from);
         if !matches!(reverse.state, LinkState::Dialing(_)) {
             if !matches!(reverse.state, LinkState::Up { generation } if generation == local_generation) {
                 reverse.undelivered.clear();
@@ -234,48 +251,57 @@ impl World {
             reverse.closes_at = None;
         }
         for (datagram, bytes) in queue {
-            self.transmit(from, to, peer_generation, datagram, bytes);
+            self.transmit(ctx, nodes, (from, to), peer_generation, datagram, bytes);
         }
+        None
     }
 
-    fn transmit(&mut self, from: usize, to: usize, generation: u32, datagram: bool, bytes: Vec<u8>) {
-        if self.nodes[to].generation != generation || self.nodes[to].core.is_none() {
-            self.coverage.hit("a link was half-open");
-            self.schedule_link_timeout(from, to, IDLE_TIMEOUT_US);
+    fn transmit(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        (from, to): (usize, usize),
+        generation: u32,
+        datagram: bool,
+        bytes: Vec<u8>,
+    ) {
+        if nodes[to].generation != generation || nodes[to].core.is_none() {
+            ctx.coverage.hit("a link was half-open");
+            self.schedule_link_timeout(ctx, from, to, IDLE_TIMEOUT_US);
             return;
         }
-        if self.net.is_cut(from, to) {
+        if self.is_cut(from, to) {
             if !datagram {
-                self.net.link(from, to).undelivered.push(bytes);
+                self.link(from, to).undelivered.push(bytes);
             }
-            self.schedule_link_timeout(from, to, IDLE_TIMEOUT_US);
+            self.schedule_link_timeout(ctx, from, to, IDLE_TIMEOUT_US);
             return;
         }
         let mut delay = self.latency();
-        let Some(queued) = self.net.queue(from, to, datagram, bytes.len(), self.now) else {
-            self.coverage.hit("a bandwidth limit dropped a datagram");
+        let Some(queued) = self.queue(from, to, datagram, bytes.len(), ctx.now) else {
+            ctx.coverage.hit("a bandwidth limit dropped a datagram");
             return;
         };
         delay += queued;
-        if !self.net.stalls.is_empty()
-            && let Some(until) = self.net.stalled_until(from, to, self.now)
+        if !self.stalls.is_empty()
+            && let Some(until) = self.stalled_until(from, to, ctx.now)
         {
-            delay += until - self.now;
+            delay += until - ctx.now;
         }
-        let redeliver_permille = self.net.redeliver_permille;
-        if self.net.rng.permille(redeliver_permille) {
-            let later = delay + self.net.rng.below(MAX_REDELIVERY_DELAY_US);
-            self.coverage.hit("a message was redelivered later");
-            self.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
+        let redeliver_permille = self.redeliver_permille;
+        if self.rng.permille(redeliver_permille) {
+            let later = delay + self.rng.below(MAX_REDELIVERY_DELAY_US);
+            ctx.coverage.hit("a message was redelivered later");
+            ctx.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
         }
         if datagram {
             if self.is_packet_lost() {
                 return;
             }
-            let duplicate_permille = self.plan.conditions.duplicate_permille;
-            if self.net.rng.permille(duplicate_permille) {
+            let duplicate_permille = self.conditions.duplicate_permille;
+            if self.rng.permille(duplicate_permille) {
                 let later = delay + self.latency();
-                self.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
+                ctx.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
             }
         } else {
             // Each packet may be lost, and is retransmitted with exponential backoff.
@@ -290,53 +316,62 @@ impl World {
             // Add the transfer time at about 100 MB/s.
             delay += bytes.len() as u64 / 100;
         }
-        if self.trace.enabled
+        if ctx.trace.enabled
             && let Some(label) = timeline_label(&bytes)
         {
-            let arrives = self.now + delay;
-            self.trace.mark(self.now, || TimelineEvent::Sent { from, to, arrives, label });
+            let arrives = ctx.now + delay;
+            ctx.mark(|| TimelineEvent::Sent { from, to, arrives, label });
         }
-        self.schedule_in(delay, SimEvent::Deliver { from, to, generation, bytes });
+        ctx.schedule_in(delay, SimEvent::Deliver { from, to, generation, bytes });
     }
 
-    fn schedule_link_timeout(&mut self, from: usize, to: usize, after: u64) {
-        let at = self.now + after;
-        let link = self.net.link(from, to);
+    fn schedule_link_timeout(&mut self, ctx: &mut Context, from: usize, to: usize, after: u64) {
+        let at = ctx.now + after;
+        let link = self.link(from, to);
         if matches!(link.state, LinkState::Up { .. }) && link.closes_at.is_none_or(|closes_at| closes_at > at) {
             link.closes_at = Some(at);
             let epoch = link.epoch;
-            self.schedule_at(at, SimEvent::LinkTimeout { from, to, epoch });
+            ctx.schedule_at(at, SimEvent::LinkTimeout { from, to, epoch });
         }
     }
 
-    pub(super) fn close_timed_out_link(&mut self, from: usize, to: usize, epoch: u32) {
-        let now = self.now;
-        let link = self.net.link(from, to);
+    /// Closes a link whose idle timeout has expired. Returns the event for the core of `from`.
+    pub fn close_timed_out_link(
+        &mut self,
+        ctx: &Context,
+        nodes: &Nodes,
+        from: usize,
+        to: usize,
+        epoch: u32,
+    ) -> Option<Event> {
+        let now = ctx.now;
+        let link = self.link(from, to);
         if link.epoch != epoch || link.closes_at != Some(now) || !matches!(link.state, LinkState::Up { .. }) {
-            return;
+            return None;
         }
         link.state = LinkState::Idle;
         link.undelivered.clear();
         link.closes_at = None;
-        let node = self.nodes[to].id;
-        self.dispatch(from, Event::LinkLost { node });
+        Some(Event::LinkLost { node: nodes[to].id })
     }
 
-    pub(super) fn cut(&mut self, from: usize, to: usize) {
-        self.net.link(from, to).cuts += 1;
-        self.schedule_link_timeout(from, to, IDLE_TIMEOUT_US);
-        self.schedule_link_timeout(to, from, IDLE_TIMEOUT_US);
+    /// Blocks the traffic from `from` to `to`.
+    pub fn cut(&mut self, ctx: &mut Context, from: usize, to: usize) {
+        self.link(from, to).cuts += 1;
+        self.schedule_link_timeout(ctx, from, to, IDLE_TIMEOUT_US);
+        self.schedule_link_timeout(ctx, to, from, IDLE_TIMEOUT_US);
     }
 
-    pub(super) fn reconnect(&mut self, from: usize, to: usize) {
-        let link = self.net.link(from, to);
+    /// Undoes one [`Net::cut`]. If no cut remains between the nodes, delivers the blocked messages.
+    pub fn reconnect(&mut self, ctx: &mut Context, nodes: &Nodes, from: usize, to: usize) {
+        let link = self.link(from, to);
         link.cuts = link.cuts.saturating_sub(1);
-        if self.net.is_cut_any(from, to) {
+        if self.is_cut_any(from, to) {
             return;
         }
         for (a, b) in [(from, to), (to, from)] {
-            let (generation, alive) = (self.nodes[b].generation, self.nodes[b].core.is_some());
-            let link = self.net.link(a, b);
+            let (generation, alive) = (nodes[b].generation, nodes[b].core.is_some());
+            let link = self.link(a, b);
             let LinkState::Up { generation: connected_generation } = link.state else { continue };
             if connected_generation != generation || !alive {
                 continue;
@@ -344,8 +379,8 @@ impl World {
             link.closes_at = None;
             let undelivered = std::mem::take(&mut link.undelivered);
             for bytes in undelivered {
-                let delay = self.latency() + self.net.rng.exponential(500 * MS);
-                self.schedule_in(delay, SimEvent::Deliver { from: a, to: b, generation, bytes });
+                let delay = self.latency() + self.rng.exponential(500 * MS);
+                ctx.schedule_in(delay, SimEvent::Deliver { from: a, to: b, generation, bytes });
             }
         }
     }
@@ -353,39 +388,52 @@ impl World {
     /// Closes the links of a node whose process has ended. Its peers detect that immediately after
     /// a graceful shutdown. After a crash they may detect it quickly, if the machine reports the
     /// closed port. Otherwise they wait for the idle timeout.
-    pub(super) fn close_links_of(&mut self, node: usize, graceful: bool, power_loss: bool) {
-        for other in (0..self.nodes.len()).filter(|o| *o != node) {
-            let link = self.net.link(node, other);
+    pub fn close_links_of(&mut self, ctx: &mut Context, node: usize, graceful: bool, power_loss: bool) {
+        for other in (0..self.nodes).filter(|o| *o != node) {
+            let link = self.link(node, other);
             link.state = LinkState::Idle;
             link.epoch += 1;
             link.undelivered.clear();
             link.closes_at = None;
             let after = if graceful {
                 self.latency()
-            } else if !power_loss && self.net.rng.permille(500) {
-                self.latency() * 2 + self.net.rng.exponential(SECOND)
+            } else if !power_loss && self.rng.permille(500) {
+                self.latency() * 2 + self.rng.exponential(SECOND)
             } else {
                 IDLE_TIMEOUT_US
             };
-            self.schedule_link_timeout(other, node, after);
+            self.schedule_link_timeout(ctx, other, node, after);
         }
     }
 
     /// Closes the links from `node` to the nodes that it has banned.
-    pub(super) fn close_banned(&mut self, node: usize) {
-        for other in 0..self.nodes.len() {
-            if !self.nodes[node].banned.contains(&self.nodes[other].id) {
+    pub fn close_banned(&mut self, ctx: &mut Context, nodes: &Nodes, node: usize) {
+        for other in 0..nodes.len() {
+            if !nodes[node].banned.contains(&nodes[other].id) {
                 continue;
             }
-            let link = self.net.link(node, other);
+            let link = self.link(node, other);
             let was_up = matches!(link.state, LinkState::Up { .. });
             link.state = LinkState::Idle;
             link.epoch += 1;
             link.undelivered.clear();
             if was_up {
                 let delay = self.latency();
-                self.schedule_link_timeout(other, node, delay);
+                self.schedule_link_timeout(ctx, other, node, delay);
             }
         }
+    }
+}
+
+/// Returns a label for the messages that the timeline shows: election and leave messages.
+fn timeline_label(bytes: &[u8]) -> Option<&'static str> {
+    match codec::decode(bytes, MAX_MESSAGE_BYTES).ok()? {
+        Message::Lease(LeaseMessage::Prepare { .. }) => Some("prepare"),
+        Message::Lease(LeaseMessage::Promise { .. }) => Some("promise"),
+        Message::Lease(LeaseMessage::Rejected { .. }) => Some("rejected: lease is held"),
+        Message::Lease(LeaseMessage::StaleVoterSet { .. }) => Some("rejected: newer voter set"),
+        Message::Lease(LeaseMessage::Release { .. }) => Some("release"),
+        Message::Leaving { .. } => Some("leaving"),
+        _ => None,
     }
 }

@@ -63,34 +63,38 @@ pub enum TraceLevel {
 /// Runs a plan until the cluster converges or an invariant is violated. A panic counts as a
 /// violation.
 pub fn run(plan: &Plan, trace_level: TraceLevel) -> Outcome {
-    let mut world = World::new(plan.clone());
-    world.trace.enabled = trace_level != TraceLevel::Off;
-    world.trace.verbose = trace_level == TraceLevel::Verbose;
+    let mut world = World::new(plan);
+    world.ctx.trace.enabled = trace_level != TraceLevel::Off;
+    world.ctx.trace.verbose = trace_level == TraceLevel::Verbose;
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
     if let Err(panic) = result {
         let message = panic.downcast_ref::<String>().cloned();
         let message = message.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
-        world.report_violation("panic", || message);
+        world.ctx.report_violation("panic", || message);
     }
-    let violation = world.violation.take().map(|v| ViolationReport {
+    let violation = world.ctx.violation.take().map(|v| ViolationReport {
         invariant: v.invariant.to_owned(),
         at_us: v.at,
         message: v.message,
     });
-    let secs = world.now / 1_000_000;
+    let secs = world.ctx.now / 1_000_000;
     Outcome {
         violation,
-        hash: world.hash.0,
+        hash: world.cluster.hash.0,
         events: world.events,
-        node_secs: secs * world.nodes.len() as u64,
-        convergence_secs: world.converged_at.map_or(0, |at| at / 1_000_000).saturating_sub(plan.secs),
-        recovery_secs: std::mem::take(&mut world.check.recovery_secs),
+        node_secs: secs * world.cluster.nodes.len() as u64,
+        convergence_secs: world.convergence.converged_at.map_or(0, |at| at / 1_000_000).saturating_sub(plan.secs),
+        recovery_secs: std::mem::take(&mut world.convergence.recovery_secs),
         requests: world.clients.served,
         failed_requests: world.clients.failed,
-        messages: world.net.sent,
-        bytes: world.net.bytes,
-        trace_text: if world.trace.enabled { world.trace.render(world.nodes.len()) } else { String::new() },
-        coverage: std::mem::take(&mut world.coverage),
-        trace: std::mem::take(&mut world.trace),
+        messages: world.cluster.net.sent,
+        bytes: world.cluster.net.bytes,
+        trace_text: if world.ctx.trace.enabled {
+            world.ctx.trace.render(world.cluster.nodes.len())
+        } else {
+            String::new()
+        },
+        coverage: std::mem::take(&mut world.ctx.coverage),
+        trace: std::mem::take(&mut world.ctx.trace),
     }
 }

@@ -6,9 +6,9 @@
 //! - D3: a drained node is empty if its tasks can run elsewhere.
 //! - E3: every node routes to exactly the serving tasks.
 
-use super::World;
+use crate::sim::clock::SECOND;
 use crate::sim::engine::ImageBehavior;
-use crate::sim::world::SECOND;
+use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_core::view::ServiceView;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
@@ -22,231 +22,214 @@ use std::collections::BTreeSet;
 /// old task.
 const FAILING_ATTEMPT_US: u64 = 80 * SECOND;
 
-impl World {
-    pub(super) fn unconverged_service(&self, core: &Core) -> Option<(&'static str, String)> {
-        let nodes = core.query().nodes();
-        let accepts_tasks = |id: &NodeId| {
-            nodes
-                .iter()
-                .any(|v| v.id == *id && v.spec.availability == Availability::Active && v.liveness == Liveness::Alive)
-        };
-        let eligible = nodes.iter().filter(|v| accepts_tasks(&v.id)).count();
-        let mut desired_tasks: BTreeSet<TaskId> = BTreeSet::new();
-        if let Some(lost) = core.inspect().store().services().find(|s| core.query().service(s.id).is_none()) {
-            return Some(("P6", format!("the spec of service {} is missing", lost.name)));
-        }
-        for service in core.query().services() {
-            let name = &service.service.name;
-            let image_works = is_working_image(&service.spec.task.container.image);
-            let task_details = || self.describe_tasks(core, service.service.id);
-            let tasks: Vec<_> = core
-                .inspect()
-                .store()
-                .tasks()
-                .filter(|t| t.service == service.service.id && t.desired.is_live())
-                .collect();
-            // A task with placement requirements may stay unscheduled, but it must have a reason.
-            let unplaced = tasks.iter().filter(|t| t.node.is_none()).count();
-            let awaits_capacity = unplaced > 0 && !fits_anywhere(&service.spec);
-            if let Some(rollout) = service.rollout.as_ref().filter(|r| r.state.is_active() && !awaits_capacity) {
-                let state = rollout.state.as_str();
-                return Some((
-                    "U4",
-                    format!(
-                        "service {name}: {state}: {}; {} failed: {:?}",
-                        rollout.message,
-                        rollout.failed.len(),
-                        task_details()
-                    ),
-                ));
-            }
-            desired_tasks.extend(tasks.iter().map(|t| t.id));
-            if let Some(unexplained) = tasks.iter().find(|t| t.node.is_none() && t.message.is_empty()) {
-                return Some(("reason", format!("task {:?} has no node and no reason", unexplained.id)));
-            }
-            let serving = tasks.iter().filter(|t| self.serves(t.id)).count();
-            let expected = match service.spec.mode {
-                Mode::Replicated(replicas) => {
-                    if eligible > 0 {
-                        replicas as usize
-                    } else {
-                        serving
-                    }
-                }
-                Mode::Global => eligible,
-                // Plans do not generate jobs yet.
-                Mode::ReplicatedJob { .. } | Mode::GlobalJob => continue,
-            };
-            let expected = match service.spec.mode {
-                _ if fits_anywhere(&service.spec) => expected,
-                Mode::Replicated(_) if serving + unplaced >= expected => serving.min(expected),
-                Mode::Replicated(_) => expected,
-                _ => serving.min(expected),
-            };
-            let paused = service.rollout.as_ref().filter(|r| r.state.is_paused());
-            // While an update is paused, its failed tasks are replaced with the previous revision.
-            let before =
-                paused.filter(|r| r.state == RolloutState::Paused).and_then(|r| core.inspect().parsed_spec(r.from?));
-            let image_works = match paused {
-                Some(_) => {
-                    before.is_some_and(|spec| is_working_image(&spec.task.container.image) && fits_anywhere(spec))
-                }
-                None => image_works,
-            };
-            // Every task must have the current spec, except on a node that accepts no new tasks.
-            let is_old = |t: &&&Task| {
-                let stays = eligible == 0 || matches!(t.slot, Slot::Node(node) if !accepts_tasks(&node));
-                !stays
-                    && core
-                        .inspect()
-                        .parsed_spec(t.revision)
-                        .is_none_or(|task_spec| service.spec.needs_replacement(task_spec))
-            };
-            if image_works
-                && paused.is_none()
-                && !awaits_capacity
-                && let Some(old) = tasks.iter().find(is_old)
-            {
-                return Some((
-                    "U4",
-                    format!("service {name}: {:?} still runs an outdated spec: {:?}", old.id, task_details()),
-                ));
-            }
-            if image_works
-                && serving != expected
-                && (serving < expected || matches!(service.spec.mode, Mode::Replicated(_)))
-            {
-                return Some((
-                    "P6",
-                    format!("service {name}: {serving} of {expected} tasks are serving: {:?}", task_details()),
-                ));
-            }
-        }
-        for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.gone) {
-            if let Some(orphan) =
-                node.engine.containers.values().find(|c| c.is_running() && !desired_tasks.contains(&c.plan.task))
-            {
-                return Some((
-                    "P6",
-                    format!("n{n} runs a container of task {:?}, which is not desired", orphan.plan.task),
-                ));
-            }
-        }
-        None
+/// Describes a service whose tasks differ from its spec (P6, U4, `reason`).
+pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'static str, String)> {
+    let views = core.query().nodes();
+    let accepts_tasks = |id: &NodeId| {
+        views
+            .iter()
+            .any(|v| v.id == *id && v.spec.availability == Availability::Active && v.liveness == Liveness::Alive)
+    };
+    let eligible = views.iter().filter(|v| accepts_tasks(&v.id)).count();
+    let mut desired_tasks: BTreeSet<TaskId> = BTreeSet::new();
+    if let Some(lost) = core.inspect().store().services().find(|s| core.query().service(s.id).is_none()) {
+        return Some(("P6", format!("the spec of service {} is missing", lost.name)));
     }
-
-    /// Returns the extra convergence time for active rollouts of broken images, which may need one
-    /// full attempt per slot.
-    pub(super) fn failing_rollout_allowance_us(&self) -> u64 {
-        let Some(core) = self.leader().and_then(|n| self.nodes[n].core.as_ref()) else { return 0 };
-        if !core.inspect().store().rollouts().any(|r| r.state.is_active()) {
-            return 0;
+    for service in core.query().services() {
+        let name = &service.service.name;
+        let image_works = is_working_image(&service.spec.task.container.image);
+        let task_details = || describe_tasks(nodes, core, service.service.id);
+        let tasks: Vec<_> =
+            core.inspect().store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live()).collect();
+        // A task with placement requirements may stay unscheduled, but it must have a reason.
+        let unplaced = tasks.iter().filter(|t| t.node.is_none()).count();
+        let awaits_capacity = unplaced > 0 && !fits_anywhere(&service.spec);
+        if let Some(rollout) = service.rollout.as_ref().filter(|r| r.state.is_active() && !awaits_capacity) {
+            let state = rollout.state.as_str();
+            return Some((
+                "U4",
+                format!(
+                    "service {name}: {state}: {}; {} failed: {:?}",
+                    rollout.message,
+                    rollout.failed.len(),
+                    task_details()
+                ),
+            ));
         }
-        let failing = core.query().services().into_iter().filter(|s| {
-            s.rollout.as_ref().is_some_and(|r| r.state.is_active()) && !is_working_image(&s.spec.task.container.image)
+        desired_tasks.extend(tasks.iter().map(|t| t.id));
+        if let Some(unexplained) = tasks.iter().find(|t| t.node.is_none() && t.message.is_empty()) {
+            return Some(("reason", format!("task {:?} has no node and no reason", unexplained.id)));
+        }
+        let serving = tasks.iter().filter(|t| serves(nodes, now, t.id)).count();
+        let expected = match service.spec.mode {
+            Mode::Replicated(replicas) => {
+                if eligible > 0 {
+                    replicas as usize
+                } else {
+                    serving
+                }
+            }
+            Mode::Global => eligible,
+            // Plans do not generate jobs yet.
+            Mode::ReplicatedJob { .. } | Mode::GlobalJob => continue,
+        };
+        let expected = match service.spec.mode {
+            _ if fits_anywhere(&service.spec) => expected,
+            Mode::Replicated(_) if serving + unplaced >= expected => serving.min(expected),
+            Mode::Replicated(_) => expected,
+            _ => serving.min(expected),
+        };
+        let paused = service.rollout.as_ref().filter(|r| r.state.is_paused());
+        // While an update is paused, its failed tasks are replaced with the previous revision.
+        let before =
+            paused.filter(|r| r.state == RolloutState::Paused).and_then(|r| core.inspect().parsed_spec(r.from?));
+        let image_works = match paused {
+            Some(_) => before.is_some_and(|spec| is_working_image(&spec.task.container.image) && fits_anywhere(spec)),
+            None => image_works,
+        };
+        // Every task must have the current spec, except on a node that accepts no new tasks.
+        let is_old = |t: &&&Task| {
+            let stays = eligible == 0 || matches!(t.slot, Slot::Node(node) if !accepts_tasks(&node));
+            !stays
+                && core
+                    .inspect()
+                    .parsed_spec(t.revision)
+                    .is_none_or(|task_spec| service.spec.needs_replacement(task_spec))
+        };
+        if image_works
+            && paused.is_none()
+            && !awaits_capacity
+            && let Some(old) = tasks.iter().find(is_old)
+        {
+            return Some((
+                "U4",
+                format!("service {name}: {:?} still runs an outdated spec: {:?}", old.id, task_details()),
+            ));
+        }
+        if image_works
+            && serving != expected
+            && (serving < expected || matches!(service.spec.mode, Mode::Replicated(_)))
+        {
+            return Some((
+                "P6",
+                format!("service {name}: {serving} of {expected} tasks are serving: {:?}", task_details()),
+            ));
+        }
+    }
+    for (n, node) in nodes.iter().enumerate().filter(|(_, node)| !node.gone) {
+        if let Some(orphan) =
+            node.engine.containers.values().find(|c| c.is_running() && !desired_tasks.contains(&c.plan.task))
+        {
+            return Some(("P6", format!("n{n} runs a container of task {:?}, which is not desired", orphan.plan.task)));
+        }
+    }
+    None
+}
+
+/// Returns the extra convergence time for active rollouts of broken images, which may need one
+/// full attempt per slot.
+pub fn failing_rollout_allowance_us(nodes: &Nodes, now: u64) -> u64 {
+    let Some(core) = nodes.leader(now).and_then(|n| nodes[n].core.as_ref()) else { return 0 };
+    if !core.inspect().store().rollouts().any(|r| r.state.is_active()) {
+        return 0;
+    }
+    let failing = core.query().services().into_iter().filter(|s| {
+        s.rollout.as_ref().is_some_and(|r| r.state.is_active()) && !is_working_image(&s.spec.task.container.image)
+    });
+    failing.map(|s| u64::from(s.desired) * FAILING_ATTEMPT_US).sum()
+}
+
+fn describe_tasks(nodes: &Nodes, core: &Core, service: ServiceId) -> Vec<String> {
+    let tasks = core.inspect().store().tasks().filter(|t| t.service == service && t.desired.is_live());
+    let describe = |t: &Task| {
+        let status = core.inspect().store().status(t.id);
+        let (slot, desired) = (t.slot, t.desired.as_str());
+        let phase = status.map_or("-", |s| s.phase.as_str());
+        let reason = status.filter(|s| !s.error.is_empty()).map_or(t.message.as_str(), |s| s.error.as_str());
+        let image = core.inspect().store().revision(service, t.revision).map_or(String::new(), |r| {
+            r.spec_json.split("\"Image\":\"").nth(1).and_then(|s| s.split('"').next()).unwrap_or_default().to_owned()
         });
-        failing.map(|s| u64::from(s.desired) * FAILING_ATTEMPT_US).sum()
-    }
+        let (rev, id, old) = (t.revision.hlc.0, t.id, t.replaces);
+        let at = t.node.and_then(|n| nodes.index_of(n));
+        let attempt = status.map_or(0, |s| s.attempt);
+        let rollout_note = if t.in_rollout { ", in the rollout" } else { "" };
+        format!(
+            "{id:?} {slot:?} of {image} (revision {rev:x}, replaces {old:?}{rollout_note}) on {at:?}: desired {desired}, actual {phase} (attempt {attempt}) {reason}"
+        )
+    };
+    tasks.map(describe).collect()
+}
 
-    fn describe_tasks(&self, core: &Core, service: ServiceId) -> Vec<String> {
-        let tasks = core.inspect().store().tasks().filter(|t| t.service == service && t.desired.is_live());
-        let describe = |t: &Task| {
-            let status = core.inspect().store().status(t.id);
-            let (slot, desired) = (t.slot, t.desired.as_str());
-            let phase = status.map_or("-", |s| s.phase.as_str());
-            let reason = status.filter(|s| !s.error.is_empty()).map_or(t.message.as_str(), |s| s.error.as_str());
-            let image = core.inspect().store().revision(service, t.revision).map_or(String::new(), |r| {
-                r.spec_json
-                    .split("\"Image\":\"")
-                    .nth(1)
-                    .and_then(|s| s.split('"').next())
-                    .unwrap_or_default()
-                    .to_owned()
-            });
-            let (rev, id, old) = (t.revision.hlc.0, t.id, t.replaces);
-            let at = t.node.and_then(|n| self.index_of(n));
-            let attempt = status.map_or(0, |s| s.attempt);
-            let rollout_note = if t.in_rollout { ", in the rollout" } else { "" };
-            format!(
-                "{id:?} {slot:?} of {image} (revision {rev:x}, replaces {old:?}{rollout_note}) on {at:?}: desired {desired}, actual {phase} (attempt {attempt}) {reason}"
-            )
+fn serves(nodes: &Nodes, now: u64, task: TaskId) -> bool {
+    let mut containers = nodes.iter().flat_map(|n| n.engine.containers.values());
+    containers.any(|c| c.plan.task == task && c.serves(now))
+}
+
+/// Describes a replica that is still on a drained node although it could run elsewhere (D3).
+pub fn unfinished_drain(nodes: &Nodes, core: &Core) -> Option<(&'static str, String)> {
+    let views = core.query().nodes();
+    let has_availability = |id: &NodeId, availability: Availability| {
+        views.iter().any(|v| v.id == *id && v.liveness == Liveness::Alive && v.spec.availability == availability)
+    };
+    if !views.iter().any(|v| has_availability(&v.id, Availability::Active)) {
+        return None;
+    }
+    // A task may stay if it has placement requirements, a broken image or a paused rollout.
+    let can_move = |s: &ServiceView| {
+        let image_works = is_working_image(&s.spec.task.container.image);
+        fits_anywhere(&s.spec) && image_works && s.rollout.as_ref().is_none_or(|r| !r.state.is_paused())
+    };
+    let services: BTreeSet<ServiceId> =
+        core.query().services().iter().filter(|s| can_move(s)).map(|s| s.service.id).collect();
+    let stays = |t: &&Task| {
+        let replica = matches!(t.slot, Slot::Replica(_)) && t.desired.is_live();
+        replica && services.contains(&t.service) && t.node.is_some_and(|n| has_availability(&n, Availability::Drain))
+    };
+    let remaining = core.inspect().store().tasks().find(stays)?;
+    Some((
+        "D3",
+        format!(
+            "{:?} stays on {}, which is drained",
+            remaining.id,
+            remaining.node.map_or_else(String::new, |n| nodes.name(n))
+        ),
+    ))
+}
+
+/// Describes a route table whose backends differ from the serving tasks (E3).
+pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'static str, String)> {
+    for service in core.query().services() {
+        let service_tasks =
+            || core.inspect().store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live());
+        // Skip services whose tasks keep failing, because route tables always lag behind them.
+        let has_working_image = |t: &Task| {
+            core.inspect().parsed_spec(t.revision).is_some_and(|s| is_working_image(&s.task.container.image))
         };
-        tasks.map(describe).collect()
-    }
-
-    fn serves(&self, task: TaskId) -> bool {
-        let mut containers = self.nodes.iter().flat_map(|n| n.engine.containers.values());
-        containers.any(|c| c.plan.task == task && c.serves(self.now))
-    }
-
-    /// Describes a replica that is still on a drained node although it could run elsewhere (D3).
-    pub(super) fn unfinished_drain(&self, core: &Core) -> Option<(&'static str, String)> {
-        let nodes = core.query().nodes();
-        let has_availability = |id: &NodeId, availability: Availability| {
-            nodes.iter().any(|v| v.id == *id && v.liveness == Liveness::Alive && v.spec.availability == availability)
-        };
-        if !nodes.iter().any(|v| has_availability(&v.id, Availability::Active)) {
-            return None;
+        if !service_tasks().all(has_working_image) {
+            continue;
         }
-        // A task may stay if it has placement requirements, a broken image or a paused rollout.
-        let can_move = |s: &ServiceView| {
-            let image_works = is_working_image(&s.spec.task.container.image);
-            fits_anywhere(&s.spec) && image_works && s.rollout.as_ref().is_none_or(|r| !r.state.is_paused())
-        };
-        let services: BTreeSet<ServiceId> =
-            core.query().services().iter().filter(|s| can_move(s)).map(|s| s.service.id).collect();
-        let stays = |t: &&Task| {
-            let replica = matches!(t.slot, Slot::Replica(_)) && t.desired.is_live();
-            replica
-                && services.contains(&t.service)
-                && t.node.is_some_and(|n| has_availability(&n, Availability::Drain))
-        };
-        let remaining = core.inspect().store().tasks().find(stays)?;
-        Some((
-            "D3",
-            format!(
-                "{:?} stays on {}, which is drained",
-                remaining.id,
-                remaining.node.map_or_else(String::new, |n| self.name(n))
-            ),
-        ))
-    }
-
-    /// Describes a route table whose backends differ from the serving tasks (E3).
-    pub(super) fn stale_route(&self, core: &Core) -> Option<(&'static str, String)> {
-        for service in core.query().services() {
-            let service_tasks =
-                || core.inspect().store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live());
-            // Skip services whose tasks keep failing, because route tables always lag behind them.
-            let has_working_image = |t: &Task| {
-                core.inspect().parsed_spec(t.revision).is_some_and(|s| is_working_image(&s.task.container.image))
-            };
-            if !service_tasks().all(has_working_image) {
-                continue;
-            }
-            let is_on_running_node =
-                |t: &&Task| t.node.and_then(|n| self.index_of(n)).is_some_and(|n| self.nodes[n].core.is_some());
-            let serving: BTreeSet<TaskId> =
-                service_tasks().filter(is_on_running_node).map(|t| t.id).filter(|t| self.serves(*t)).collect();
-            let ingress = service.service.ports.iter().filter(|p| p.mode == PublishMode::Ingress);
-            for port in ingress.filter(|p| p.protocol == Protocol::Tcp) {
-                for (n, _) in self.running_cores() {
-                    let table = self.nodes[n].mesh.table.ports.get(&(port.protocol, port.published));
-                    let routed: BTreeSet<TaskId> = table.into_iter().flat_map(|b| b.iter()).map(|b| b.task).collect();
-                    if routed != serving {
-                        let (name, port) = (&service.service.name, port.published);
-                        return Some((
-                            "E3",
-                            format!(
-                                "n{n} routes port {port} of {name} to {routed:?}, but the serving tasks are {serving:?}"
-                            ),
-                        ));
-                    }
+        let is_on_running_node =
+            |t: &&Task| t.node.and_then(|n| nodes.index_of(n)).is_some_and(|n| nodes[n].core.is_some());
+        let serving: BTreeSet<TaskId> =
+            service_tasks().filter(is_on_running_node).map(|t| t.id).filter(|t| serves(nodes, now, *t)).collect();
+        let ingress = service.service.ports.iter().filter(|p| p.mode == PublishMode::Ingress);
+        for port in ingress.filter(|p| p.protocol == Protocol::Tcp) {
+            for (n, _) in nodes.running_cores() {
+                let table = nodes[n].mesh.table.ports.get(&(port.protocol, port.published));
+                let routed: BTreeSet<TaskId> = table.into_iter().flat_map(|b| b.iter()).map(|b| b.task).collect();
+                if routed != serving {
+                    let (name, port) = (&service.service.name, port.published);
+                    return Some((
+                        "E3",
+                        format!(
+                            "n{n} routes port {port} of {name} to {routed:?}, but the serving tasks are {serving:?}"
+                        ),
+                    ));
                 }
             }
         }
-        None
     }
+    None
 }
 
 /// Returns whether the service has no reservations, constraints or host ports, so that any active

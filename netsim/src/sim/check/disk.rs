@@ -3,8 +3,9 @@
 //! An agent must restart from the state after some prefix of its writes, and that prefix must
 //! include every acknowledged write. A node must not acknowledge records that are not on its disk.
 
-use super::World;
+use crate::sim::context::Context;
 use crate::sim::disk::{DiskImage, Writes};
+use crate::sim::node::Nodes;
 use peer_core::inspect::PersistedState;
 use peer_core::io::PersistId;
 use std::collections::VecDeque;
@@ -34,9 +35,9 @@ impl DiskModel {
         self.issued.retain(|(other, _)| *other != id);
     }
 
-    /// Resets the model to `image`, from which the agent restarts. Returns whether `image` equals
-    /// the acknowledged state plus a prefix of the other issued batches.
-    fn check_restart(&mut self, image: &DiskImage) -> bool {
+    /// Resets the model to `image`, from which the agent restarts. Checks that `image` equals the
+    /// acknowledged state plus a prefix of the other issued batches.
+    pub fn check_restart(&mut self, ctx: &mut Context, n: usize, image: &DiskImage) {
         let mut prefix = std::mem::take(&mut self.acknowledged);
         let mut is_valid = prefix == *image;
         for (_, writes) in self.issued.drain(..) {
@@ -46,7 +47,13 @@ impl DiskModel {
             }
         }
         self.acknowledged.clone_from(image);
-        is_valid
+        if !is_valid {
+            ctx.report_violation("S5", || {
+                format!(
+                    "n{n} restarted from a disk state that is not its acknowledged writes plus a prefix of the rest"
+                )
+            });
+        }
     }
 
     /// Resets the model to `image` without checking it, after a fault has replaced the disk's
@@ -57,30 +64,15 @@ impl DiskModel {
     }
 }
 
-impl World {
-    pub(in crate::sim) fn check_boot_image(&mut self, n: usize) {
-        if self.metrics.is_some() {
-            return;
-        }
-        let is_valid = self.check.disks[n].check_restart(self.nodes[n].disk.image());
-        if !is_valid {
-            self.report_violation("S5", || {
-                format!(
-                    "n{n} restarted from a disk state that is not its acknowledged writes plus a prefix of the rest"
-                )
-            });
-        }
-    }
-
-    pub(in crate::sim) fn check_acknowledgement(&mut self, n: usize, bytes: &[u8]) {
-        let Some(acknowledged) = peer_core::inspect::acknowledged_in(bytes) else { return };
-        let image = self.nodes[n].disk.image();
-        // A log with no remaining records is no longer on the disk.
-        let on_disk = |log| image.log(log);
-        let not_durable = acknowledged.iter().find(|(log, number)| on_disk(**log).is_some_and(|disk| disk < **number));
-        if let Some((log, number)) = not_durable {
-            let text = format!("n{n} acknowledged entry {number} of {log:?}, but its disk has {:?}", on_disk(*log));
-            self.report_violation("S5", || text);
-        }
+/// Checks that a message from node `n` acknowledges only records that are on its disk.
+pub fn check_acknowledgement(ctx: &mut Context, nodes: &Nodes, n: usize, bytes: &[u8]) {
+    let Some(acknowledged) = peer_core::inspect::acknowledged_in(bytes) else { return };
+    let image = nodes[n].disk.image();
+    // A log with no remaining records is no longer on the disk.
+    let on_disk = |log| image.log(log);
+    let not_durable = acknowledged.iter().find(|(log, number)| on_disk(**log).is_some_and(|disk| disk < **number));
+    if let Some((log, number)) = not_durable {
+        let text = format!("n{n} acknowledged entry {number} of {log:?}, but its disk has {:?}", on_disk(*log));
+        ctx.report_violation("S5", || text);
     }
 }

@@ -3,7 +3,8 @@
 //! - `limit`: every queue, table and message stays within its bound.
 //! - `once`: a core never reuses an operation id and never replies twice to a request.
 
-use super::World;
+use crate::sim::context::Context;
+use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_core::io::{PersistId, RequestId};
 use peer_model::engine::OpId;
@@ -27,47 +28,69 @@ fn max_unused_revisions(core: &Core) -> usize {
     counts.into_values().max().unwrap_or(0)
 }
 
-impl World {
-    pub(super) fn check_sizes(&mut self, n: usize) {
-        let Some(core) = self.nodes[n].core.as_ref() else { return };
-        let exceeded = core.inspect().bounded_sizes().into_iter().find(|(_, size, limit)| size > limit);
-        // Check only the leader: it prunes revisions, and the other nodes converge to its state
-        // (S1). The factor of two allows for revisions added since its last plan.
-        let limit = 2 * MAX_REVISIONS;
-        let is_active_leader = core.inspect().is_active_leader(self.nodes[n].clock.now(self.now).mono);
-        let revisions = is_active_leader.then(|| max_unused_revisions(core)).filter(|count| *count > limit);
-        if let Some((name, size, limit)) = exceeded.or(revisions.map(|count| ("revisions of a service", count, limit)))
-        {
-            self.report_violation("limit", || format!("n{n}: {size} {name}, at most {limit} are allowed"));
-        }
+/// Checks the sizes of node `n`'s queues and tables.
+pub fn check_sizes(ctx: &mut Context, nodes: &Nodes, n: usize) {
+    let Some(core) = nodes[n].core.as_ref() else { return };
+    let exceeded = core.inspect().bounded_sizes().into_iter().find(|(_, size, limit)| size > limit);
+    // Check only the leader: it prunes revisions, and the other nodes converge to its state
+    // (S1). The factor of two allows for revisions added since its last plan.
+    let limit = 2 * MAX_REVISIONS;
+    let is_active_leader = core.inspect().is_active_leader(nodes[n].clock.now(ctx.now).mono);
+    let revisions = is_active_leader.then(|| max_unused_revisions(core)).filter(|count| *count > limit);
+    if let Some((name, size, limit)) = exceeded.or(revisions.map(|count| ("revisions of a service", count, limit))) {
+        ctx.report_violation("limit", || format!("n{n}: {size} {name}, at most {limit} are allowed"));
+    }
+}
+
+/// Checks the size of a message that node `n` sends.
+pub fn check_message_size(ctx: &mut Context, n: usize, datagram: bool, bytes: usize) {
+    let limit = if datagram { MAX_GOSSIP_PACKET_BYTES + ENVELOPE_BYTES } else { MAX_MESSAGE_BYTES };
+    if bytes > limit {
+        ctx.report_violation("limit", || format!("n{n} sent a message of {bytes} bytes, but the limit is {limit}"));
+    }
+}
+
+/// The ids that the cores have used. Vectors are indexed by node.
+#[derive(Debug)]
+pub struct IdChecker {
+    /// The id of each node's latest disk write in this generation.
+    last_persist: Vec<Option<PersistId>>,
+    /// The ids of each node's engine operations in this generation.
+    ops: Vec<BTreeSet<OpId>>,
+    replied: BTreeSet<RequestId>,
+}
+
+impl IdChecker {
+    /// Creates the checker for a cluster of `nodes` nodes.
+    pub fn new(nodes: usize) -> Self {
+        Self { last_persist: vec![None; nodes], ops: vec![BTreeSet::new(); nodes], replied: BTreeSet::new() }
     }
 
-    pub(in crate::sim) fn check_message_size(&mut self, n: usize, datagram: bool, bytes: usize) {
-        let limit = if datagram { MAX_GOSSIP_PACKET_BYTES + ENVELOPE_BYTES } else { MAX_MESSAGE_BYTES };
-        if bytes > limit {
-            self.report_violation("limit", || {
-                format!("n{n} sent a message of {bytes} bytes, but the limit is {limit}")
-            });
-        }
+    /// Forgets the ids of node `n`, whose process is about to end.
+    pub fn on_process_end(&mut self, n: usize) {
+        self.last_persist[n] = None;
+        self.ops[n].clear();
     }
 
     /// Checks that the ids of disk writes increase within a generation.
-    pub(in crate::sim) fn check_persist_id(&mut self, n: usize, id: PersistId) {
-        let last = self.nodes[n].last_persist.replace(id);
+    pub fn check_persist_id(&mut self, ctx: &mut Context, n: usize, id: PersistId) {
+        let last = self.last_persist[n].replace(id);
         if last.is_some_and(|last| last >= id) {
-            self.report_violation("once", || format!("n{n} issued disk write {id:?} after {last:?}"));
+            ctx.report_violation("once", || format!("n{n} issued disk write {id:?} after {last:?}"));
         }
     }
 
-    pub(in crate::sim) fn check_op_id(&mut self, n: usize, op: OpId) {
-        if !self.nodes[n].ops.insert(op) {
-            self.report_violation("once", || format!("n{n} reused the engine operation id {op:?}"));
+    /// Checks that the id of an engine operation is unique within a generation.
+    pub fn check_op_id(&mut self, ctx: &mut Context, n: usize, op: OpId) {
+        if !self.ops[n].insert(op) {
+            ctx.report_violation("once", || format!("n{n} reused the engine operation id {op:?}"));
         }
     }
 
-    pub(in crate::sim) fn check_single_reply(&mut self, n: usize, id: RequestId) {
-        if !self.check.replied.insert(id) {
-            self.report_violation("once", || format!("n{n} replied twice to {id:?}"));
+    /// Checks that this is the first reply to the request.
+    pub fn check_single_reply(&mut self, ctx: &mut Context, n: usize, id: RequestId) {
+        if !self.replied.insert(id) {
+            ctx.report_violation("once", || format!("n{n} replied twice to {id:?}"));
         }
     }
 }

@@ -4,77 +4,86 @@
 //!   SIGTERM.
 //! - E4: a port never loses all its backends while one of them is serving and reachable.
 
-use super::World;
-use crate::sim::world::SECOND;
+use crate::sim::clock::SECOND;
+use crate::sim::context::Context;
+use crate::sim::net::Net;
+use crate::sim::node::Nodes;
 use peer_model::task::{Task, TaskPhase};
 use peer_routing::{Backend, RouteTable};
 
 /// Time that a node gets after its start to learn the cluster state, before E4 applies to it.
 const STARTUP_GRACE_US: u64 = 15 * SECOND;
 
-impl World {
-    pub(super) fn check_deregistered(&mut self, n: usize, task: &Task) {
-        if !self.is_fault_free() {
-            return;
-        }
-        let routes_to_task = |o: &usize| {
-            let node = &self.nodes[*o];
-            node.core.is_some() && node.mesh.table.ports.values().flat_map(|b| b.iter()).any(|b| b.task == task.id)
-        };
-        if let Some(other) = (0..self.nodes.len()).find(routes_to_task) {
-            self.report_violation("E1", || format!("n{n} stops task {:?} while n{other} still routes to it", task.id));
-        }
-    }
+/// The reason why a client request failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RequestFailure {
+    /// No backend accepted the request in time.
+    #[error("no replica answered")]
+    NoBackend,
+    /// The backend's container exited while it served the request.
+    #[error("the container exited during the request")]
+    ContainerExited,
+}
 
-    /// Checks E4 before node `n` applies the route table `next`.
-    pub(in crate::sim) fn check_not_emptied(&mut self, n: usize, next: &RouteTable) {
-        let before = &self.nodes[n].mesh.table.ports;
-        let emptied = before.iter().filter(|(port, _)| next.ports.get(port).is_some_and(|b| b.is_empty()));
-        let lost = emptied.flat_map(|(port, backends)| backends.iter().map(move |b| (port.1, b)));
-        let lost = lost.filter(|(_, b)| self.is_usable_backend(n, b)).map(|(port, b)| (port, b.task)).next();
-        if let Some((port, task)) = lost {
-            self.report_violation("E4", || {
-                format!("n{n} removed all backends of port {port}, but {task:?} is serving and reachable")
-            });
-        }
+/// Checks E1 before node `n` stops `task`.
+pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, task: &Task) {
+    if !ctx.is_fault_free() {
+        return;
     }
-
-    fn is_usable_backend(&self, n: usize, backend: &Backend) -> bool {
-        let Some(o) = self.index_of(backend.node) else { return false };
-        let is_warmed_up = |n: usize| {
-            let node = &self.nodes[n];
-            node.core.is_some() && node.paused_until <= self.now && self.now >= node.started_at + STARTUP_GRACE_US
-        };
-        let reachable =
-            is_warmed_up(n) && is_warmed_up(o) && !self.net.is_cut_any(n, o) && self.now >= self.disconnected_until;
-        // All other nodes reject connections from a removed node.
-        let known_running = self.nodes[n].core.as_ref().is_some_and(|core| {
-            !core.inspect().is_removed(backend.node)
-                && !core.inspect().is_removed(self.nodes[n].id)
-                && core.inspect().store().task(backend.task).is_some_and(|t| t.desired.is_live())
-                && core.inspect().store().status(backend.task).is_some_and(|s| s.phase == TaskPhase::Running)
-        });
-        reachable && known_running && self.nodes[o].engine.running(backend.task).any(|c| c.serves(self.now))
+    let routes_to_task = |o: &usize| {
+        let node = &nodes[*o];
+        node.core.is_some() && node.mesh.table.ports.values().flat_map(|b| b.iter()).any(|b| b.task == task.id)
+    };
+    if let Some(other) = (0..nodes.len()).find(routes_to_task) {
+        ctx.report_violation("E1", || format!("n{n} stops task {:?} while n{other} still routes to it", task.id));
     }
+}
 
-    /// Checks E1 for a client request that failed.
-    pub(in crate::sim) fn check_failed_request(
-        &mut self,
-        node: usize,
-        port: u16,
-        started_at: u64,
-        reason: &str,
-        errors: &[String],
-    ) {
-        self.trace.log_verbose(self.now, Some(node), || format!("request to port {port} failed: {reason}; {errors:?}"));
-        // It is not a violation if the port had no backend to try.
-        let was_fault_free = started_at >= self.disturbed_until && self.is_fault_free();
-        if !was_fault_free || reason == "no replica answered" && errors.is_empty() {
-            return;
-        }
-        let errors = errors.join("; ");
-        self.report_violation("E1", || {
-            format!("a client request to port {port} on n{node} failed: {reason}; {errors}")
+/// Checks E4 before node `n` applies the route table `next`.
+pub fn check_not_emptied(ctx: &mut Context, nodes: &Nodes, net: &Net, n: usize, next: &RouteTable) {
+    let before = &nodes[n].mesh.table.ports;
+    let emptied = before.iter().filter(|(port, _)| next.ports.get(port).is_some_and(|b| b.is_empty()));
+    let lost = emptied.flat_map(|(port, backends)| backends.iter().map(move |b| (port.1, b)));
+    let lost = lost.filter(|(_, b)| is_usable_backend(ctx, nodes, net, n, b)).map(|(port, b)| (port, b.task)).next();
+    if let Some((port, task)) = lost {
+        ctx.report_violation("E4", || {
+            format!("n{n} removed all backends of port {port}, but {task:?} is serving and reachable")
         });
     }
+}
+
+fn is_usable_backend(ctx: &Context, nodes: &Nodes, net: &Net, n: usize, backend: &Backend) -> bool {
+    let Some(o) = nodes.index_of(backend.node) else { return false };
+    let is_warmed_up = |n: usize| {
+        let node = &nodes[n];
+        node.core.is_some() && node.paused_until <= ctx.now && ctx.now >= node.started_at + STARTUP_GRACE_US
+    };
+    let reachable = is_warmed_up(n) && is_warmed_up(o) && !net.is_cut_any(n, o) && ctx.now >= ctx.disconnected_until;
+    // All other nodes reject connections from a removed node.
+    let known_running = nodes[n].core.as_ref().is_some_and(|core| {
+        !core.inspect().is_removed(backend.node)
+            && !core.inspect().is_removed(nodes[n].id)
+            && core.inspect().store().task(backend.task).is_some_and(|t| t.desired.is_live())
+            && core.inspect().store().status(backend.task).is_some_and(|s| s.phase == TaskPhase::Running)
+    });
+    reachable && known_running && nodes[o].engine.running(backend.task).any(|c| c.serves(ctx.now))
+}
+
+/// Checks E1 for a client request that failed.
+pub fn check_failed_request(
+    ctx: &mut Context,
+    node: usize,
+    port: u16,
+    started_at: u64,
+    reason: RequestFailure,
+    errors: &[String],
+) {
+    ctx.log_verbose(Some(node), || format!("request to port {port} failed: {reason}; {errors:?}"));
+    // It is not a violation if the port had no backend to try.
+    let was_fault_free = started_at >= ctx.disturbed_until && ctx.is_fault_free();
+    if !was_fault_free || reason == RequestFailure::NoBackend && errors.is_empty() {
+        return;
+    }
+    let errors = errors.join("; ");
+    ctx.report_violation("E1", || format!("a client request to port {port} on n{node} failed: {reason}; {errors}"));
 }

@@ -1,32 +1,40 @@
 //! Disruption budget checks (U1, U2, D2). See [`crate::invariants::rollout`].
 
-use super::World;
-use crate::invariants::rollout::is_replaced;
+use super::mesh::check_deregistered;
+use crate::invariants::rollout::{DisruptionBudgets, is_replaced};
+use crate::sim::context::Context;
+use crate::sim::node::Nodes;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 
-impl World {
+/// The disruption budget of each service, and the slots that count against it.
+#[derive(Debug, Default)]
+pub struct BudgetChecker {
+    budgets: DisruptionBudgets,
+}
+
+impl BudgetChecker {
     /// Checks E1, U1, U2 and D2 just before node `n` stops the container `name`.
-    pub(in crate::sim) fn check_stop(&mut self, n: usize, name: &str) {
-        let now = self.now;
-        let Some(container) = self.nodes[n].engine.containers.get(name) else { return };
+    pub fn check_stop(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, name: &str) {
+        let now = ctx.now;
+        let Some(container) = nodes[n].engine.containers.get(name) else { return };
         let id = container.plan.task;
         let serving = container.is_running() && container.accepts_at <= now;
-        let Some(core) = self.nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else { return };
         let Some(task) = core.inspect().store().task(id).cloned() else { return };
-        self.trace.log(now, Some(n), || {
+        ctx.log(Some(n), || {
             let (slot, reason) = (task.slot, &task.message);
             let phase = core.inspect().store().status(id).map_or("-", |s| s.phase.as_str());
             format!("stopping {id:?} of {slot:?} ({phase}, serving: {serving}): {reason}")
         });
         if task.message == "another task has its slot" {
-            self.coverage.hit("a duplicate task in a slot was stopped");
+            ctx.coverage.hit("a duplicate task in a slot was stopped");
         }
         if !task.desired.is_live() && !is_replaced(&task) {
-            self.check.budgets.mark_not_replaced(&task);
+            self.budgets.mark_not_replaced(&task);
         }
         let reported_running = core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
-        if !serving || !reported_running || task.desired.is_live() || self.nodes[n].gone {
+        if !serving || !reported_running || task.desired.is_live() || nodes[n].gone {
             return;
         }
         let replaced = is_replaced(&task) && core.inspect().store().service(task.service).is_some();
@@ -43,90 +51,87 @@ impl World {
         // Without a health check, a task counts as serving as soon as it starts. It may have exited
         // after the leader saw that.
         let has_successor = core.inspect().store().tasks().any(is_successor);
-        self.check_deregistered(n, &task);
+        check_deregistered(ctx, nodes, n, &task);
         if !replaced {
             return;
         }
-        self.load_budget(n, task.service);
-        if has_successor || self.is_served(task.service, task.slot, id) {
-            if self.check.budgets.starts_first_only_for_drain(&task) {
-                self.coverage.hit("a drain used start-first for a service that updates stop-first");
+        self.load_budget(nodes, n, task.service);
+        if has_successor || is_served(nodes, now, task.service, task.slot, id) {
+            if self.budgets.starts_first_only_for_drain(&task) {
+                ctx.coverage.hit("a drain used start-first for a service that updates stop-first");
             }
             return;
         }
-        let mut budgets = std::mem::take(&mut self.check.budgets);
-        let violations = budgets.check_stop(&task, now, |service, slot| self.is_disruption_over(service, slot));
-        self.check.budgets = budgets;
-        if self.is_fault_free() {
+        let violations =
+            self.budgets.check_stop(&task, now, |service, slot| is_disruption_over(nodes, now, service, slot));
+        if ctx.is_fault_free() {
             for violation in violations {
-                self.report(Some(violation));
+                ctx.report(Some(violation));
             }
         }
     }
 
     /// Exempts `task`, which the leader `n` has just written, from the budget if it is a cancelled
     /// replacement.
-    pub(super) fn record_cancelled_replacement(&mut self, n: usize, task: &Task) {
-        let (Some(core), Some(old)) = (self.nodes[n].core.as_ref(), task.replaces) else { return };
+    pub fn record_cancelled_replacement(&mut self, nodes: &Nodes, n: usize, task: &Task) {
+        let (Some(core), Some(old)) = (nodes[n].core.as_ref(), task.replaces) else { return };
         let runs = |id| core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
         let old_stays = core.inspect().store().task(old).is_some_and(|t| t.desired.is_live());
         if task.desired == DesiredState::Shutdown && old_stays && !runs(old) && !runs(task.id) {
-            self.check.budgets.mark_cancelled(task.id);
+            self.budgets.mark_cancelled(task.id);
         }
     }
 
-    /// Returns whether a container of this slot is serving, ignoring the task `except`.
-    fn is_served(&self, service: ServiceId, slot: Slot, except: TaskId) -> bool {
-        self.nodes.iter().any(|node| {
-            node.engine.containers.values().any(|c| {
-                c.plan.service == service
-                    && c.plan.task != except
-                    && c.serves(self.now)
-                    && self.slot_of(c.plan.task) == Some(slot)
-            })
-        })
+    /// Forgets the disruptions that are over.
+    pub fn prune_disruptions(&mut self, nodes: &Nodes, now: u64) {
+        self.budgets.prune(|service, slot| is_disruption_over(nodes, now, service, slot));
     }
 
-    fn slot_of(&self, task: TaskId) -> Option<Slot> {
-        self.running_cores().find_map(|(_, core)| core.inspect().store().task(task)).map(|t: &Task| t.slot)
-    }
-
-    pub(super) fn prune_disruptions(&mut self) {
-        let mut budgets = std::mem::take(&mut self.check.budgets);
-        budgets.prune(|service, slot| self.is_disruption_over(service, slot));
-        self.check.budgets = budgets;
-    }
-
-    /// Returns whether a slot no longer counts against the disruption budget. That is the case if:
-    ///
-    /// - the slot is served again or is no longer desired;
-    /// - its replacement has failed, or has lost its node and waits for another (seed 501038,
-    ///   profile calm);
-    /// - its replacement reports `running`. Without a health check, a task that exits right after
-    ///   its start counts as serving until it reports the exit (seed 33496, profile calm, 600 s).
-    fn is_disruption_over(&self, service: ServiceId, slot: Slot) -> bool {
-        self.is_served(service, slot, TaskId::from_u128(0))
-            || self.running_cores().any(|(_, core)| {
-                let slot_tasks: Vec<&Task> = core
-                    .inspect()
-                    .store()
-                    .tasks()
-                    .filter(|t| t.service == service && t.slot == slot && t.desired.is_live())
-                    .collect();
-                slot_tasks.is_empty()
-                    || slot_tasks.iter().any(|t| {
-                        let status = core.inspect().store().status(t.id);
-                        let has_result =
-                            |s: &TaskStatus| s.phase == TaskPhase::Running || s.ever_failed() || s.has_ended();
-                        t.node.is_none() || status.is_some_and(has_result)
-                    })
-            })
-    }
-
-    fn load_budget(&mut self, n: usize, service: ServiceId) {
-        let Some(core) = self.nodes[n].core.as_ref() else { return };
+    fn load_budget(&mut self, nodes: &Nodes, n: usize, service: ServiceId) {
+        let Some(core) = nodes[n].core.as_ref() else { return };
         for revision in core.inspect().store().revisions(service) {
-            self.check.budgets.add_revision(service, revision.id, &revision.spec_json);
+            self.budgets.add_revision(service, revision.id, &revision.spec_json);
         }
     }
+}
+
+/// Returns whether a container of this slot is serving, ignoring the task `except`.
+fn is_served(nodes: &Nodes, now: u64, service: ServiceId, slot: Slot, except: TaskId) -> bool {
+    nodes.iter().any(|node| {
+        node.engine.containers.values().any(|c| {
+            c.plan.service == service
+                && c.plan.task != except
+                && c.serves(now)
+                && slot_of(nodes, c.plan.task) == Some(slot)
+        })
+    })
+}
+
+fn slot_of(nodes: &Nodes, task: TaskId) -> Option<Slot> {
+    nodes.running_cores().find_map(|(_, core)| core.inspect().store().task(task)).map(|t: &Task| t.slot)
+}
+
+/// Returns whether a slot no longer counts against the disruption budget. That is the case if:
+///
+/// - the slot is served again or is no longer desired;
+/// - its replacement has failed, or has lost its node and waits for another (seed 501038,
+///   profile calm);
+/// - its replacement reports `running`. Without a health check, a task that exits right after
+///   its start counts as serving until it reports the exit (seed 33496, profile calm, 600 s).
+fn is_disruption_over(nodes: &Nodes, now: u64, service: ServiceId, slot: Slot) -> bool {
+    is_served(nodes, now, service, slot, TaskId::from_u128(0))
+        || nodes.running_cores().any(|(_, core)| {
+            let slot_tasks: Vec<&Task> = core
+                .inspect()
+                .store()
+                .tasks()
+                .filter(|t| t.service == service && t.slot == slot && t.desired.is_live())
+                .collect();
+            slot_tasks.is_empty()
+                || slot_tasks.iter().any(|t| {
+                    let status = core.inspect().store().status(t.id);
+                    let has_result = |s: &TaskStatus| s.phase == TaskPhase::Running || s.ever_failed() || s.has_ended();
+                    t.node.is_none() || status.is_some_and(has_result)
+                })
+        })
 }

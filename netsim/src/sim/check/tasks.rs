@@ -9,20 +9,24 @@
 //! - P8: a slot of an at-most-once service has at most one running container.
 //! - U3: a paused update creates no new tasks, and a rollout's state only moves forward.
 
-use super::World;
+use super::records::RecordChecker;
 use crate::invariants::rollout::check_rollout_progress;
 use crate::invariants::tasks::{
     Reservations, check_at_most_once, check_single_container, reverts_without_rollback, uses_paused_revision,
 };
+use crate::sim::clock::SECOND;
+use crate::sim::context::Context;
 use crate::sim::engine::Container;
-use crate::sim::world::SECOND;
+use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::engine::EngineOp;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::{Availability, Liveness};
-use peer_model::record::{Key, Record, Term, Value};
+use peer_model::record::{Key, Record, Stamp, Term, Value};
+use peer_model::rollout::Rollout;
 use peer_model::spec;
 use peer_model::task::{DesiredState, Slot, Task};
+use std::collections::BTreeMap;
 
 /// P7 is checked once per this many events in which the leader wrote a task.
 const REPLAN_CHECK_INTERVAL: u64 = 4;
@@ -30,171 +34,105 @@ const REPLAN_CHECK_INTERVAL: u64 = 4;
 /// it again.
 const FENCING_GRACE_US: u64 = 12 * SECOND;
 
-impl World {
-    /// Checks P2, P5 and P8 after node `n` started a container of `task`.
-    pub(in crate::sim) fn check_started(&mut self, n: usize, task: TaskId) {
-        let nodes = self.nodes.iter().enumerate();
-        let container_nodes = nodes.flat_map(|(o, node)| node.engine.running(task).map(move |_| o));
-        let violation = check_single_container(task, n, container_nodes);
-        self.report(violation);
-        self.check_slot(n, task);
+/// The history of the leaders' decisions.
+#[derive(Debug)]
+pub struct TaskChecker {
+    /// Every version of every rollout.
+    rollouts: BTreeMap<ServiceId, Vec<(Stamp, Rollout)>>,
+    /// The node to which each task was first assigned.
+    task_nodes: BTreeMap<TaskId, NodeId>,
+    /// Each node's version of each rollout after its last event.
+    rollout_versions: Vec<BTreeMap<ServiceId, Stamp>>,
+    /// Number of events in which a leader wrote a task.
+    decisions: u64,
+}
+
+impl TaskChecker {
+    /// Creates the checker for a cluster of `nodes` nodes.
+    pub fn new(nodes: usize) -> Self {
+        let rollout_versions = vec![BTreeMap::new(); nodes];
+        Self { rollouts: BTreeMap::new(), task_nodes: BTreeMap::new(), rollout_versions, decisions: 0 }
     }
 
-    /// Checks P8 if the task is at-most-once. Ignores containers on a node that cannot stop them
-    /// because its agent, engine or disk is down or stalled, or was until recently.
-    fn check_slot(&mut self, n: usize, task: TaskId) {
-        let slot_of = |c: &Container| {
-            let is_at_most_once = c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
-            is_at_most_once.then_some((c.plan.service, c.plan.context.slot))
-        };
-        let Some(slot) = self.nodes[n].engine.running(task).find_map(slot_of).filter(|_| self.can_stop_containers(n))
-        else {
-            return;
-        };
-        let containers = self.nodes.iter().enumerate().flat_map(|(o, node)| {
-            let here = node.engine.containers.values().filter(|c| slot_of(c) == Some(slot));
-            here.map(move |c| (c.plan.task, o))
-        });
-        let stoppable: Vec<(TaskId, usize)> = containers.filter(|(_, o)| self.can_stop_containers(*o)).collect();
-        self.report(check_at_most_once(task, n, stoppable));
-    }
-
-    fn can_stop_containers(&self, n: usize) -> bool {
-        let node = &self.nodes[n];
-        let fault_end_times = [
-            node.started_at,
-            node.paused_until,
-            node.slow_until,
-            node.engine.hung_until,
-            node.engine_back_at,
-            node.disk.full_until,
-            node.disk.slow_until,
-        ];
-        let last = fault_end_times.into_iter().max().unwrap_or(0);
-        node.core.is_some() && node.restart_at.is_none() && node.engine.up && self.now >= last + FENCING_GRACE_US
-    }
-
-    pub(in crate::sim) fn check_engine_op(&mut self, n: usize, operation: &EngineOp) {
-        let EngineOp::Create(plan) = operation else { return };
-        let task = plan.task;
-        let Some(core) = self.nodes[n].core.as_ref() else { return };
-        match core.inspect().store().task(task) {
-            // The task may have been deleted while this operation waited for a disk write. The node
-            // removes the container next.
-            None if self.check.tombstones.last(&Key::Task(task), self.nodes[n].id).is_some() => {}
-            None => {
-                self.report_violation("P5", || format!("n{n} created a container for {task:?} without a task record"))
-            }
-            Some(known) if known.node != Some(self.nodes[n].id) => {
-                self.report_violation("P2", || {
-                    format!("n{n} created a container for task {task:?}, which is not assigned to it")
-                });
-            }
-            Some(_) => {}
-        }
+    /// Forgets the view of node `n`, whose process is about to end.
+    pub fn on_process_end(&mut self, n: usize) {
+        self.rollout_versions[n].clear();
     }
 
     /// Checks the records that node `n` wrote during this event against that node's own state.
-    pub(super) fn check_new_records(&mut self, n: usize, term_before: Option<Term>) {
-        let node = &self.nodes[n];
-        let Some(core) = node.core.as_ref() else { return };
-        let (latest_seq, checked_seq) = (core.inspect().store().own_seq(), node.checked_seq);
-        if latest_seq <= checked_seq {
-            return;
-        }
-        let new_records: Vec<Record> = core.inspect().store().written_since(checked_seq).cloned().collect();
-        let terms = [term_before, node.leader_term];
-        self.nodes[n].checked_seq = latest_seq;
+    /// `terms` are the terms that it led before and after the event.
+    pub fn check_decisions(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        n: usize,
+        new_records: &[&Record],
+        terms: [Option<Term>; 2],
+    ) {
         let mut decided = false;
-        for record in &new_records {
-            self.record_write(record);
-            self.trace.log_verbose(self.now, Some(n), || match &record.value {
-                Some(Value::Task(task)) => {
-                    let (id, desired, reason) = (task.id, task.desired.as_str(), &task.message);
-                    let at = task.node.and_then(|node| self.by_id.get(&node));
-                    format!("write {}: {id:?} on {at:?}: {desired} {reason}", record.seq)
-                }
-                Some(_) => format!("write {}: {:?}", record.seq, record.key),
-                None => format!("write {}: removes {:?}", record.seq, record.key),
-            });
+        for record in new_records {
             if !record.key.is_leader_owned() {
                 continue;
             }
             decided |= matches!(record.key, Key::Task(_));
-            if !self.nodes[n].was_restored && !terms.contains(&Some(record.stamp.term)) {
+            if !nodes[n].was_restored && !terms.contains(&Some(record.stamp.term)) {
                 let (key, term) = (&record.key, record.stamp.term.round);
-                self.report_violation("P1", || {
+                ctx.report_violation("P1", || {
                     format!("n{n} wrote {key:?} in term {term}, which it does not lead; its terms: {terms:?}")
                 });
             }
             match &record.value {
-                Some(Value::Task(task)) => {
-                    self.record_cancelled_replacement(n, task);
-                    self.check_assignment(n, task);
-                }
+                Some(Value::Task(task)) => self.check_assignment(ctx, nodes, n, task),
                 Some(Value::Rollout(rollout)) => {
-                    let known = self.check.rollouts.entry(rollout.service).or_default();
-                    let from = self.nodes[n].rollouts.get(&rollout.service).copied();
+                    let known = self.rollouts.entry(rollout.service).or_default();
+                    let from = self.rollout_versions[n].get(&rollout.service).copied();
                     let violation = check_rollout_progress(known, from, record.stamp, rollout);
                     let is_other_leader = known.last().is_some_and(|(stamp, old)| {
                         stamp.author != record.stamp.author && (old.to, old.started) == (rollout.to, rollout.started)
                     });
                     known.push((record.stamp, rollout.clone()));
                     if is_other_leader {
-                        self.coverage.hit("another leader continued a rollout");
+                        ctx.coverage.hit("another leader continued a rollout");
                     }
-                    self.report_for_node(n, violation);
+                    ctx.report_for_node(n, violation);
                 }
                 _ => {}
             }
         }
-        if decided && self.check.decisions.is_multiple_of(REPLAN_CHECK_INTERVAL) {
-            self.check_replan_is_noop(n);
+        if decided && self.decisions.is_multiple_of(REPLAN_CHECK_INTERVAL) {
+            check_replan_is_noop(ctx, nodes, n);
         }
-        self.check.decisions += u64::from(decided);
-    }
-
-    fn check_replan_is_noop(&mut self, n: usize) {
-        let node = &self.nodes[n];
-        let Some(core) = node.core.as_ref() else { return };
-        let changes = core.inspect().dry_run_plan(node.clock.now(self.now));
-        if let Some(first) = changes.first() {
-            self.report_violation("P7", || {
-                format!("planning again on n{n} would make {} more changes, starting with: {first}", changes.len())
-            });
-        }
+        self.decisions += u64::from(decided);
     }
 
     /// Records node `n`'s version of each rollout, as the baseline for its next event.
-    pub(super) fn record_rollout_versions(&mut self, n: usize) {
-        let node = &mut self.nodes[n];
-        let Some(core) = node.core.as_ref() else { return };
+    pub fn record_rollout_versions(&mut self, n: usize, core: &Core) {
         for rollout in core.inspect().store().rollouts() {
             if let Some(record) = core.inspect().store().record(&Key::Rollout(rollout.service)) {
-                node.rollouts.insert(rollout.service, record.stamp);
+                self.rollout_versions[n].insert(rollout.service, record.stamp);
             }
         }
     }
 
-    fn check_assignment(&mut self, n: usize, task: &Task) {
+    fn check_assignment(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, task: &Task) {
         let Some(target) = task.node.filter(|_| task.desired.is_live()) else {
             if task.node.is_none() && task.desired.is_live() {
-                self.coverage.hit("a task was waiting for a node");
+                ctx.coverage.hit("a task was waiting for a node");
             }
             return;
         };
-        match self.check.task_nodes.get(&task.id) {
+        match self.task_nodes.get(&task.id) {
             Some(first_node) if *first_node == target => return,
             Some(first_node) => {
-                let first_node = self.index_of(*first_node);
-                self.report_violation("P2", || {
+                let first_node = nodes.index_of(*first_node);
+                ctx.report_violation("P2", || {
                     format!("n{n} assigned {:?} to {target:?}, but it was already assigned to n{first_node:?}", task.id)
                 });
                 return;
             }
-            None => drop(self.check.task_nodes.insert(task.id, target)),
+            None => drop(self.task_nodes.insert(task.id, target)),
         }
-        let Some(core) = self.nodes[n].core.as_ref() else { return };
+        let Some(core) = nodes[n].core.as_ref() else { return };
         let mut violation = check_placement(core, task, target);
         let rollout = core.inspect().store().rollout(task.service);
         let current = core.inspect().store().service(task.service).map(|s| s.current);
@@ -209,11 +147,83 @@ impl World {
                 violation.or(Some(("U3", format!("{:?} returns to the old revision without a rollback", task.id))));
         }
         if task.replaces.is_some() && task.desired == DesiredState::Running {
-            self.coverage.hit("a replacement used start-first");
+            ctx.coverage.hit("a replacement used start-first");
         }
         if let Some((invariant, text)) = violation {
-            self.report_violation(invariant, || format!("n{n}: {text}"));
+            ctx.report_violation(invariant, || format!("n{n}: {text}"));
         }
+    }
+}
+
+/// Checks P2, P5 and P8 after node `n` started a container of `task`.
+pub fn check_started(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
+    let container_nodes = nodes.iter().flat_map(|node| node.engine.running(task).map(|_| node.index));
+    let violation = check_single_container(task, n, container_nodes);
+    ctx.report(violation);
+    check_slot(ctx, nodes, n, task);
+}
+
+/// Checks P8 if the task is at-most-once. Ignores containers on a node that cannot stop them
+/// because its agent, engine or disk is down or stalled, or was until recently.
+fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
+    let slot_of = |c: &Container| {
+        let is_at_most_once = c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
+        is_at_most_once.then_some((c.plan.service, c.plan.context.slot))
+    };
+    let Some(slot) = nodes[n].engine.running(task).find_map(slot_of).filter(|_| can_stop_containers(ctx, nodes, n))
+    else {
+        return;
+    };
+    let containers = nodes.iter().enumerate().flat_map(|(o, node)| {
+        let here = node.engine.containers.values().filter(|c| slot_of(c) == Some(slot));
+        here.map(move |c| (c.plan.task, o))
+    });
+    let stoppable: Vec<(TaskId, usize)> = containers.filter(|(_, o)| can_stop_containers(ctx, nodes, *o)).collect();
+    ctx.report(check_at_most_once(task, n, stoppable));
+}
+
+fn can_stop_containers(ctx: &Context, nodes: &Nodes, n: usize) -> bool {
+    let node = &nodes[n];
+    let fault_end_times = [
+        node.started_at,
+        node.paused_until,
+        node.slow_until,
+        node.engine.hung_until,
+        node.engine.back_at,
+        node.disk.full_until,
+        node.disk.slow_until,
+    ];
+    let last = fault_end_times.into_iter().max().unwrap_or(0);
+    node.core.is_some() && node.restart_at.is_none() && node.engine.up && ctx.now >= last + FENCING_GRACE_US
+}
+
+/// Checks P2 and P5 if node `n` creates a container.
+pub fn check_engine_op(ctx: &mut Context, nodes: &Nodes, records: &RecordChecker, n: usize, operation: &EngineOp) {
+    let EngineOp::Create(plan) = operation else { return };
+    let task = plan.task;
+    let Some(core) = nodes[n].core.as_ref() else { return };
+    match core.inspect().store().task(task) {
+        // The task may have been deleted while this operation waited for a disk write. The node
+        // removes the container next.
+        None if records.was_deleted(&Key::Task(task), nodes[n].id) => {}
+        None => ctx.report_violation("P5", || format!("n{n} created a container for {task:?} without a task record")),
+        Some(known) if known.node != Some(nodes[n].id) => {
+            ctx.report_violation("P2", || {
+                format!("n{n} created a container for task {task:?}, which is not assigned to it")
+            });
+        }
+        Some(_) => {}
+    }
+}
+
+fn check_replan_is_noop(ctx: &mut Context, nodes: &Nodes, n: usize) {
+    let node = &nodes[n];
+    let Some(core) = node.core.as_ref() else { return };
+    let changes = core.inspect().dry_run_plan(node.clock.now(ctx.now));
+    if let Some(first) = changes.first() {
+        ctx.report_violation("P7", || {
+            format!("planning again on n{n} would make {} more changes, starting with: {first}", changes.len())
+        });
     }
 }
 

@@ -1,8 +1,10 @@
 //! The scale measurements. They run one after another on the same simulated cluster of real cores.
 
-use crate::sim::plan::{Change, Conditions, Op, Plan, PlannedOp, ServiceParams};
+use crate::sim::clock::{MS, SECOND};
+use crate::sim::event::SimEvent;
+use crate::sim::plan::{Change, Conditions, Op, Plan, ServiceParams};
 use crate::sim::rng::Rng;
-use crate::sim::world::{MS, SECOND, SimEvent, World};
+use crate::sim::world::World;
 use peer_model::ids::ServiceId;
 use peer_model::node::Liveness;
 use peer_model::record::{Key, Record};
@@ -14,7 +16,7 @@ use std::collections::BTreeSet;
 const TIMEOUT_US: u64 = 30 * SECOND;
 
 /// A simulated cluster for benchmarks.
-pub struct Cluster {
+pub struct BenchCluster {
     world: World,
     rng: Rng,
 }
@@ -75,81 +77,86 @@ fn plan(nodes: usize, seed: u64) -> Plan {
     }
 }
 
-impl Cluster {
+impl BenchCluster {
     /// Starts one founding node, and all other nodes together one second later.
     ///
     /// Returns the cluster, the seconds until every node saw all others alive, and the seconds
     /// until every node had the records of all nodes.
     pub fn join(nodes: usize, seed: u64) -> (Self, f64, f64) {
-        let mut world = World::with_metrics(plan(nodes, seed), SECOND);
-        // Disable the checks that apply only to fault-free periods. Sweeps cover those.
-        world.disturbed_until = u64::MAX;
+        let world = World::for_benchmark(&plan(nodes, seed), SECOND);
         let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };
         cluster.run(SECOND + 1);
-        let start = cluster.world.now;
+        let start = cluster.world.ctx.now;
         let membership_converged = cluster.run_until(120 * SECOND, 50 * MS, Self::membership_is_complete);
         let records_converged = cluster.run_until(120 * SECOND, 50 * MS, Self::all_have_node_records);
         let since = |at: u64| (at - start) as f64 / 1e6;
         (cluster, since(membership_converged), since(records_converged))
     }
 
-    /// Starts a cluster as [`Cluster::join`] does. Returns the seconds until two nodes use a voter
+    /// Starts a cluster as [`BenchCluster::join`] does. Returns the seconds until two nodes use a voter
     /// set with at least three members.
     pub fn time_to_three_voters(nodes: usize, seed: u64) -> f64 {
-        let mut world = World::with_metrics(plan(nodes, seed), SECOND);
-        world.disturbed_until = u64::MAX;
+        let world = World::for_benchmark(&plan(nodes, seed), SECOND);
         let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };
         cluster.run(SECOND + 1);
-        let start = cluster.world.now;
+        let start = cluster.world.ctx.now;
         let grown = |c: &Self| {
-            c.world.running_cores().filter(|(_, core)| core.inspect().voter_set().voters.len() >= 3).count() >= 2
+            c.world
+                .cluster
+                .nodes
+                .running_cores()
+                .filter(|(_, core)| core.inspect().voter_set().voters.len() >= 3)
+                .count()
+                >= 2
         };
         (cluster.run_until(120 * SECOND, 10 * MS, grown) - start) as f64 / 1e6
     }
 
     fn size(&self) -> usize {
-        self.world.nodes.len()
+        self.world.cluster.nodes.len()
     }
 
     /// Advances the simulation by `us` microseconds.
     pub fn run(&mut self, us: u64) {
-        let end = self.world.now + us;
+        let end = self.world.ctx.now + us;
         self.world.run_to(end);
     }
 
     /// Runs until `done` returns true or the timeout expires, and returns the true time.
     fn run_until(&mut self, timeout_us: u64, poll_interval_us: u64, done: impl Fn(&Self) -> bool) -> u64 {
-        let end = self.world.now + timeout_us;
-        while self.world.now < end && !done(self) {
+        let end = self.world.ctx.now + timeout_us;
+        while self.world.ctx.now < end && !done(self) {
             self.run(poll_interval_us);
         }
-        self.world.now
+        self.world.ctx.now
     }
 
     fn membership_is_complete(&self) -> bool {
-        let up = self.world.running_cores().count();
+        let up = self.world.cluster.nodes.running_cores().count();
         self.world
+            .cluster
+            .nodes
             .running_cores()
             .all(|(_, core)| core.inspect().members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up)
     }
 
     fn all_have_node_records(&self) -> bool {
         let node_count = self.size();
-        self.world.running_cores().all(|(_, core)| core.inspect().store().nodes().len() >= node_count)
+        self.world.cluster.nodes.running_cores().all(|(_, core)| core.inspect().store().nodes().len() >= node_count)
     }
 
     /// Sets the packet loss rate of all links.
     pub fn set_packet_loss(&mut self, permille: u32) {
-        self.world.net.loss_permille = permille;
+        self.world.cluster.net.loss_permille = permille;
     }
 
     // One measurement per table row.
 
     /// Measures the traffic for `secs` seconds without operator requests.
     pub fn measure_idle_traffic(&mut self, secs: u64) -> IdleTraffic {
-        let before = self.world.net.traffic;
+        let before = self.world.cluster.net.traffic;
         self.run(secs * SECOND);
-        let after = self.world.net.traffic;
+        let after = self.world.cluster.net.traffic;
         let per_node_second = |n: u64| n as f64 / (secs * self.size() as u64) as f64;
         let messages = after.iter().zip(&before).map(|(a, b)| per_node_second(a.0 - b.0)).sum();
         let parts: [f64; 3] = std::array::from_fn(|n| per_node_second(after[n].1 - before[n].1));
@@ -159,16 +166,20 @@ impl Cluster {
     /// Estimates the memory used by one core's records. Uses a record's encoded length as the size
     /// of its heap data.
     pub fn record_bytes(&self) -> u64 {
-        let records =
-            self.world.running_cores().next().into_iter().flat_map(|(_, core)| core.inspect().store().records());
+        let records = self
+            .world
+            .cluster
+            .nodes
+            .running_cores()
+            .next()
+            .into_iter()
+            .flat_map(|(_, core)| core.inspect().store().records());
         let bytes = |record: &Record| size_of::<Record>() + codec::encode(record).len();
         records.map(|record| bytes(record) as u64).sum()
     }
 
     fn run_operation(&mut self, node: usize, op: Op) {
-        self.world.plan.ops.push(PlannedOp { at_ms: 0, node, retry_after_ms: None, op });
-        let number = self.world.plan.ops.len() - 1;
-        self.world.run_operation(number);
+        self.world.workload.run_unplanned(&mut self.world.ctx, &mut self.world.cluster, node, op);
     }
 
     /// Measures the time from an operator's write on a random node until each node has it.
@@ -177,20 +188,24 @@ impl Cluster {
         let spec = ServiceParams::plain(3, 8_080);
         self.run_operation(0, Op::Create { service: name.clone(), spec });
         self.run(20 * SECOND);
-        let key = Key::Service(ServiceId::from_name(self.world.cluster, &name));
+        let key = Key::Service(ServiceId::from_name(self.world.cluster.id, &name));
         let mut durations = Vec::new();
         for n in 0..updates {
             let node = self.rng.index(self.size());
             let image = format!("app:{}", n + 2);
-            let start = self.world.now;
+            let start = self.world.ctx.now;
             self.run_operation(node, Op::Update { service: name.clone(), change: Change::Image(image) });
-            let version = self.world.nodes[node].core.as_ref().and_then(|c| c.inspect().store().index(&key));
-            self.world.watch(key.clone(), version.unwrap_or_default());
+            let version = self.world.cluster.nodes[node].core.as_ref().and_then(|c| c.inspect().store().index(&key));
+            if let Some(metrics) = &mut self.world.cluster.metrics {
+                metrics.watch(&self.world.cluster.nodes, start, key.clone(), version.unwrap_or_default());
+            }
             self.run(10 * SECOND);
-            let reached = self.world.metrics.as_ref().map(|g| g.reached.clone()).unwrap_or_default();
+            let reached = self.world.cluster.metrics.as_ref().map(|g| g.reached.clone()).unwrap_or_default();
             durations.extend(reached.into_iter().map(|at| at.map_or(TIMEOUT_US, |at| at - start)));
         }
-        self.world.unwatch();
+        if let Some(metrics) = &mut self.world.cluster.metrics {
+            metrics.unwatch();
+        }
         Durations::new(durations)
     }
 
@@ -203,16 +218,17 @@ impl Cluster {
             self.run(pause);
             let victim = self.rng.index(self.size());
             false_positives += self.take_down_count();
-            let id = self.world.nodes[victim].id;
-            let start = self.world.now;
-            self.world.stop_process(victim, false, true);
+            let id = self.world.cluster.nodes[victim].id;
+            let start = self.world.ctx.now;
+            self.world.cluster.stop_process(&mut self.world.ctx, victim, false, true);
             let others = self.size() - 1;
             let all_detected = move |c: &Self| {
-                let downs = c.world.metrics.iter().flat_map(|g| &g.downs).filter(|(.., subject)| *subject == id);
+                let downs =
+                    c.world.cluster.metrics.iter().flat_map(|g| &g.downs).filter(|(.., subject)| *subject == id);
                 downs.map(|(_, observer, _)| *observer).collect::<BTreeSet<_>>().len() == others
             };
             self.run_until(TIMEOUT_US, 100 * MS, all_detected);
-            let downs = self.world.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
+            let downs = self.world.cluster.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
             let mut first = vec![None; self.size()];
             for (at, observer, subject) in downs {
                 if subject == id {
@@ -223,7 +239,7 @@ impl Cluster {
             }
             let detections = first.into_iter().enumerate().filter(|(n, _)| *n != victim);
             durations.extend(detections.map(|(_, at)| at.unwrap_or(TIMEOUT_US)));
-            self.world.schedule_in(0, SimEvent::Start { node: victim });
+            self.world.ctx.schedule_in(0, SimEvent::Start { node: victim });
             self.run_until(30 * SECOND, 100 * MS, Self::membership_is_complete);
         }
         (Durations::new(durations), false_positives)
@@ -232,7 +248,7 @@ impl Cluster {
     /// Returns and resets the number of "node down" notices. They are false positives if all nodes
     /// were running.
     fn take_down_count(&mut self) -> usize {
-        self.world.metrics.as_mut().map_or(0, |g| std::mem::take(&mut g.downs).len())
+        self.world.cluster.metrics.as_mut().map_or(0, |g| std::mem::take(&mut g.downs).len())
     }
 
     /// Runs for `secs` seconds without crashes, and returns how often a node was marked down.
@@ -249,13 +265,13 @@ impl Cluster {
         let (mut detected, mut false_positives, mut recovery_times) = (0, self.take_down_count(), Vec::new());
         for _ in 0..stalls {
             let node = self.rng.index(self.size());
-            let id = self.world.nodes[node].id;
-            self.world.nodes[node].paused_until = self.world.now + length_ms * MS;
+            let id = self.world.cluster.nodes[node].id;
+            self.world.cluster.nodes[node].paused_until = self.world.ctx.now + length_ms * MS;
             self.run(length_ms * MS);
-            let end = self.world.now;
+            let end = self.world.ctx.now;
             recovery_times.push(self.run_until(30 * SECOND, 10 * MS, Self::membership_is_complete) - end);
             self.run(3 * SECOND);
-            let downs = self.world.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
+            let downs = self.world.cluster.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
             detected += usize::from(downs.iter().any(|(.., subject)| *subject == id));
             false_positives += downs.iter().filter(|(.., subject)| *subject != id).count();
         }
@@ -268,15 +284,15 @@ impl Cluster {
         let half = self.size() / 2;
         let pairs: Vec<(usize, usize)> = (0..half).flat_map(|a| (half..self.size()).map(move |b| (a, b))).collect();
         for (a, b) in &pairs {
-            self.world.cut(*a, *b);
-            self.world.cut(*b, *a);
+            self.world.cluster.net.cut(&mut self.world.ctx, *a, *b);
+            self.world.cluster.net.cut(&mut self.world.ctx, *b, *a);
         }
         self.run(cut_secs * SECOND);
         for (a, b) in &pairs {
-            self.world.reconnect(*a, *b);
-            self.world.reconnect(*b, *a);
+            self.world.cluster.net.reconnect(&mut self.world.ctx, &self.world.cluster.nodes, *a, *b);
+            self.world.cluster.net.reconnect(&mut self.world.ctx, &self.world.cluster.nodes, *b, *a);
         }
-        let start = self.world.now;
+        let start = self.world.ctx.now;
         let healed = self.run_until(120 * SECOND, 50 * MS, Self::membership_is_complete);
         self.run(20 * SECOND);
         self.take_down_count();
@@ -292,12 +308,12 @@ impl Cluster {
             self.run(pause);
             self.run_until(60 * SECOND, 10 * MS, |c| c.active_leader().is_some());
             let Some(leader) = self.active_leader() else { continue };
-            let start = self.world.now;
-            self.world.stop_process(leader, false, true);
+            let start = self.world.ctx.now;
+            self.world.cluster.stop_process(&mut self.world.ctx, leader, false, true);
             let recovered_at = self.run_until(TIMEOUT_US, MS, |c| c.active_leader().is_some());
             durations.push(recovered_at - start);
             self.run(15 * SECOND);
-            self.world.schedule_in(0, SimEvent::Start { node: leader });
+            self.world.ctx.schedule_in(0, SimEvent::Start { node: leader });
             self.run(5 * SECOND);
         }
         self.run_until(60 * SECOND, 100 * MS, Self::membership_is_complete);
@@ -307,13 +323,17 @@ impl Cluster {
 
     fn active_leader(&self) -> Option<usize> {
         self.world
+            .cluster
+            .nodes
             .running_cores()
-            .find(|(n, core)| core.inspect().is_active_leader(self.world.nodes[*n].clock.now(self.world.now).mono))
+            .find(|(n, core)| {
+                core.inspect().is_active_leader(self.world.cluster.nodes[*n].clock.now(self.world.ctx.now).mono)
+            })
             .map(|l| l.0)
     }
 
     /// Returns the violation that stopped the simulation, if any.
     pub fn violation(&self) -> Option<String> {
-        self.world.violation.as_ref().map(|v| format!("{}: {}", v.invariant, v.message))
+        self.world.ctx.violation.as_ref().map(|v| format!("{}: {}", v.invariant, v.message))
     }
 }

@@ -2,11 +2,10 @@
 //! results.
 
 pub mod cluster;
-pub(in crate::sim) mod metrics;
 mod scheduler_bench;
 
 use super::plan::MAX_NODES;
-use cluster::{Cluster, Durations, IdleTraffic};
+use cluster::{BenchCluster, Durations, IdleTraffic};
 use serde::Serialize;
 use std::fmt::Write as _;
 use std::str::FromStr;
@@ -41,15 +40,18 @@ pub struct ClusterSize {
     pub rows: Vec<String>,
 }
 
-impl FromStr for ClusterSize {
-    type Err = String;
+/// The node count of a [`ClusterSize`] is not a number or is out of range.
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not a node count from 1 to {MAX_NODES}; examples: 1000, 3000:idle+update")]
+pub struct InvalidNodeCount(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for ClusterSize {
+    type Err = InvalidNodeCount;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (nodes, rows) = text.split_once(':').unwrap_or((text, ""));
         let count = nodes.parse().ok().filter(|count| (1..=MAX_NODES).contains(count));
-        let nodes = count.ok_or_else(|| {
-            format!("{nodes:?} is not a node count from 1 to {MAX_NODES}; examples: 1000, 3000:idle+update")
-        })?;
+        let nodes = count.ok_or_else(|| InvalidNodeCount(nodes.to_owned()))?;
         let rows = rows.split('+').filter(|row| !row.is_empty()).map(str::to_owned).collect();
         Ok(Self { nodes, rows })
     }
@@ -89,7 +91,7 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
     };
     let is_selected = |row: &str| options.rows.is_empty() || options.rows.iter().any(|r| r == row);
     let memory = resident_bytes();
-    let (mut cluster, membership_secs, records_secs) = Cluster::join(nodes, options.seed);
+    let (mut cluster, membership_secs, records_secs) = BenchCluster::join(nodes, options.seed);
     record("simultaneous join: membership complete", format!("{membership_secs:.1} s"));
     record("simultaneous join: records replicated", format!("{records_secs:.1} s"));
     cluster.run(20_000_000);

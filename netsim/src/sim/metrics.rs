@@ -2,8 +2,8 @@
 //! by message kind. Also deduplicates records and disk values, so that large clusters fit in
 //! memory.
 
-use crate::sim::disk::Blob;
-use crate::sim::world::World;
+use super::disk::Blob;
+use super::node::{Node, Nodes};
 use peer_model::ids::NodeId;
 use peer_model::record::{Hlc, Key, LogId, Record, Term};
 use peer_model::wire::codec;
@@ -127,39 +127,25 @@ impl Metrics {
         }
         blob
     }
-}
-
-impl World {
-    pub(in crate::sim) fn update_propagation_times(&mut self, n: usize) {
-        let (now, nodes) = (self.now, self.nodes.len());
-        let Some(metrics) = &mut self.metrics else { return };
-        let Some((key, version)) = &metrics.watched else { return };
-        metrics.reached.resize(nodes, None);
-        if metrics.reached[n].is_none()
-            && self.nodes[n]
-                .core
-                .as_ref()
-                .and_then(|c| c.inspect().store().index(key))
-                .is_some_and(|stored| stored >= *version)
-        {
-            metrics.reached[n] = Some(now);
-        }
-    }
 
     /// Starts recording when each node has this version of `key` or a later one.
-    pub(super) fn watch(&mut self, key: Key, version: Hlc) {
-        if let Some(metrics) = &mut self.metrics {
-            metrics.reached.clear();
-            metrics.watched = Some((key, version));
-        }
-        for n in 0..self.nodes.len() {
-            self.update_propagation_times(n);
-        }
+    pub fn watch(&mut self, nodes: &Nodes, now: u64, key: Key, version: Hlc) {
+        self.reached = vec![None; nodes.len()];
+        self.watched = Some((key, version));
+        nodes.iter().for_each(|node| self.observe(node, now));
     }
 
-    pub(super) fn unwatch(&mut self) {
-        if let Some(metrics) = &mut self.metrics {
-            metrics.watched = None;
+    /// Stops the recording that [`Metrics::watch`] started.
+    pub fn unwatch(&mut self) {
+        self.watched = None;
+    }
+
+    /// Records the time if `node` has just received the watched version.
+    pub fn observe(&mut self, node: &Node, now: u64) {
+        let (Some((key, version)), Some(core)) = (&self.watched, &node.core) else { return };
+        let reached = &mut self.reached[node.index];
+        if reached.is_none() && core.inspect().store().index(key).is_some_and(|stored| stored >= *version) {
+            *reached = Some(now);
         }
     }
 }

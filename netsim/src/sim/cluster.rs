@@ -1,0 +1,424 @@
+//! The simulated agents' I/O layer.
+//!
+//! It starts and stops the agents, passes events to their cores, and executes the effects. Each
+//! effect passes the relevant checks and then goes to a simulated driver.
+
+use super::check::{self, Checkers};
+use super::clock::MS;
+use super::context::Context;
+use super::disk::Writes;
+use super::event::{EngineSimEvent, SimEvent};
+use super::hash::Hash;
+use super::metrics::{self, Metrics};
+use super::net::Net;
+use super::node::Nodes;
+use super::notices;
+use super::plan::Plan;
+use super::requests::{PendingRequest, Requests};
+use super::rng::Rng;
+use super::trace::TimelineEvent;
+use peer_core::Core;
+use peer_core::inspect::PersistedState;
+use peer_core::io::{Boot, Effect, Event, FirstBoot, Notice, PersistId, Request, Timing};
+use peer_model::engine::{EngineOp, OpError, OpId};
+use peer_model::ids::{ClusterId, NodeId};
+use peer_model::node::Availability;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The system under test: the machines, the network between them, and the checkers that observe
+/// them.
+pub struct Cluster {
+    /// The cluster's id.
+    pub id: ClusterId,
+    /// The protocol timing of all agents.
+    pub timing: Timing,
+    /// The machines.
+    pub nodes: Nodes,
+    /// The network.
+    pub net: Net,
+    /// The safety checkers.
+    pub check: Checkers,
+    requests: Requests,
+    /// The most recently reported voter set.
+    pub voters: Vec<NodeId>,
+    /// Random stream for ids, boots, clock errors and route table delays.
+    rng: Rng,
+    /// Random stream for disk latencies and crashes.
+    disk_rng: Rng,
+    disk_latency_us: u64,
+    /// The running hash of all event times, messages and disk writes.
+    pub hash: Hash,
+    /// If set, events for the cores are collected here instead of being delivered. See
+    /// [`super::conformance`].
+    pub captured_events: Option<Vec<(usize, Event)>>,
+    /// Set only for scale benchmarks.
+    pub metrics: Option<Metrics>,
+}
+
+impl Cluster {
+    /// Creates the cluster of a plan. No agent is running yet.
+    pub fn new(plan: &Plan) -> Self {
+        let mut rng = Rng::for_purpose(plan.seed, "world");
+        let nodes = Nodes::new(plan, &mut rng);
+        let mut timing = Timing::default();
+        if let Some(secs) = plan.conditions.tombstone_retention_s {
+            timing.tombstone_retention = Duration::from_secs(secs);
+        }
+        Self {
+            id: ClusterId::from_u128(rng.next_u128()),
+            net: Net::new(plan),
+            check: Checkers::new(nodes.len(), timing.tombstone_retention),
+            timing,
+            nodes,
+            requests: Requests::default(),
+            voters: Vec::new(),
+            rng,
+            disk_rng: Rng::for_purpose(plan.seed, "disk"),
+            disk_latency_us: plan.conditions.disk_latency_us,
+            hash: Hash::default(),
+            captured_events: None,
+            metrics: None,
+        }
+    }
+
+    /// Starts node `n`'s agent from the contents of its disk. Tries again later if an operator
+    /// would not start it yet.
+    pub fn start(&mut self, ctx: &mut Context, n: usize) {
+        if self.nodes[n].core.is_some() || self.nodes[n].gone {
+            return;
+        }
+        if self.nodes[n].disk.image().is_empty() && self.nodes[n].first_boot.is_none() {
+            match self.first_boot(n) {
+                Some(first) => self.nodes[n].first_boot = Some(first),
+                None => return ctx.schedule_in(500 * MS, SimEvent::Start { node: n }),
+            }
+        }
+        if self.nodes[n].starts_from_snapshot
+            && (self.is_cut_from_any_node(n) || self.only_crashed_leader_has_last_term(n))
+        {
+            return ctx.schedule_in(500 * MS, SimEvent::Start { node: n });
+        }
+        self.nodes[n].starts_from_snapshot = false;
+        self.check.before_start(ctx, &self.nodes[n]);
+        let image = self.nodes[n].disk.image().to_map();
+        let first = if image.is_empty() { self.nodes[n].first_boot.clone() } else { None };
+        let boot = self.boot_config(n, image, first);
+        let node = &mut self.nodes[n];
+        node.begin_generation(ctx);
+        match Core::boot(boot, node.clock.now(ctx.now)) {
+            Ok(core) => node.core = Some(core),
+            Err(error) => {
+                return ctx.report_violation("boot", || format!("n{n} failed to start from its own disk: {error}"));
+            }
+        }
+        ctx.log(Some(n), || format!("started (generation {})", node.generation));
+        ctx.mark(|| TimelineEvent::AgentRunning(n, true));
+        self.check.after_start(ctx, &mut self.nodes, n);
+        let (engine, host) = self.nodes[n].engine_and_host();
+        engine.attach(ctx, host);
+        self.after_event(ctx, n);
+    }
+
+    /// Returns the configuration with which node `n`'s core boots.
+    fn boot_config(&mut self, n: usize, durable: BTreeMap<Vec<u8>, Vec<u8>>, first: Option<FirstBoot>) -> Boot {
+        Boot {
+            cluster: self.id,
+            node: self.nodes[n].id,
+            boot_id: self.rng.next_u64(),
+            hostname: format!("n{n}"),
+            addr: SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 2377)),
+            agent_version: "sim".to_owned(),
+            timing: self.timing.clone(),
+            node_ports_enabled: true,
+            durable,
+            first_boot: first,
+            alloc_record: if self.metrics.is_some() { metrics::intern_record } else { Arc::new },
+        }
+    }
+
+    /// Returns the first-boot settings. Node 0 founds the cluster, and every other machine joins
+    /// through a reachable member. Returns `None` if there is no such member yet.
+    fn first_boot(&self, n: usize) -> Option<FirstBoot> {
+        let new = |members, join_secret: &str| FirstBoot {
+            members,
+            join_secret: join_secret.to_owned(),
+            availability: Availability::Active,
+            labels: BTreeMap::new(),
+        };
+        if n == 0 && self.nodes[n].generation == 0 {
+            return Some(new(None, "secret"));
+        }
+        let contacts = (0..self.nodes.len()).filter(|o| *o != n && !self.net.is_cut_any(n, *o));
+        let ready =
+            contacts.filter_map(|o| self.nodes[o].core.as_ref()).find(|c| !c.query().cluster().join_secret.is_empty());
+        ready.map(|core| new(Some(core.query().member_table()), ""))
+    }
+
+    /// Returns whether a partition separates `node` from any running node.
+    ///
+    /// Operators must start a restored node only when it can reach the others. Otherwise the
+    /// partition may hide the only node with the forgotten state, such as a leader that has changed
+    /// the voter set since. The remaining nodes could then form a majority of the old voter set
+    /// (seed 82088, profile rewind, 600 s).
+    fn is_cut_from_any_node(&self, node: usize) -> bool {
+        self.nodes.running_cores().any(|(other, _)| other != node && self.net.is_cut_any(node, other))
+    }
+
+    /// Returns whether the last leader is temporarily down and its term is on neither the disk of
+    /// `node` nor that of a running node. A restored node must not start in that situation either.
+    fn only_crashed_leader_has_last_term(&self, node: usize) -> bool {
+        let Some((term, leader)) = self.check.lease.last_leader() else { return false };
+        let leader = &self.nodes[leader];
+        let will_restart =
+            leader.id == term.node && leader.core.is_none() && !leader.gone && !leader.starts_from_snapshot;
+        let has_term = |n: usize| self.nodes[n].disk.image().lease().is_some_and(|lease| lease.promised >= term);
+        will_restart && !has_term(node) && !self.nodes.running_cores().any(|(other, _)| has_term(other))
+    }
+
+    /// Ends node `n`'s process. With `power_loss`, the machine reboots and its containers are
+    /// killed too.
+    pub fn stop_process(&mut self, ctx: &mut Context, n: usize, graceful: bool, power_loss: bool) {
+        let node = &mut self.nodes[n];
+        self.check.before_stop(node);
+        if node.core.take().is_none() {
+            return;
+        }
+        ctx.mark(|| TimelineEvent::AgentRunning(n, false));
+        ctx.mark(|| TimelineEvent::Lease(n, None));
+        node.disk.crash(&mut self.disk_rng);
+        if power_loss {
+            node.clock.reboot(ctx.now);
+        }
+        self.requests.abandon(n);
+        self.check.after_stop(ctx, &mut self.nodes, n);
+        self.net.close_links_of(ctx, n, graceful, power_loss);
+        if power_loss {
+            let (engine, host) = self.nodes[n].engine_and_host();
+            engine.power_cut(ctx, host);
+        }
+    }
+
+    /// Replaces a machine with an empty one, which joins under a new node id when it starts. Also
+    /// checks that an agent refuses to start with the old id and an empty disk.
+    pub fn replace_machine(&mut self, ctx: &mut Context, n: usize) {
+        self.stop_process(ctx, n, false, true);
+        let boot = self.boot_config(n, BTreeMap::new(), None);
+        if Core::boot(boot, self.nodes[n].clock.now(ctx.now)).is_ok() {
+            return ctx.report_violation("boot", || format!("n{n} started with its old id and an empty disk"));
+        }
+        self.nodes.replace(n, NodeId::from_u128(self.rng.next_u128()));
+        ctx.drop_in_flight_messages(n);
+        self.check.on_machine_replaced(&self.nodes[n]);
+    }
+
+    /// Sends an operator request to node `n`. The reply is checked if `pending` is given.
+    pub fn request(&mut self, ctx: &mut Context, n: usize, request: Request, pending: Option<PendingRequest>) {
+        let id = self.requests.register(pending);
+        self.dispatch(ctx, n, Event::Request { id, request });
+    }
+
+    /// Passes an event to node `n`'s core, executes the resulting effects and runs the checks. Does
+    /// nothing if the agent is not running.
+    pub fn dispatch(&mut self, ctx: &mut Context, n: usize, event: Event) {
+        if let Some(captured_events) = &mut self.captured_events {
+            captured_events.push((n, event));
+        } else if self.nodes[n].handle(event, ctx.now) {
+            self.hash.mix_u64(ctx.now << 8 | n as u64);
+            self.after_event(ctx, n);
+        }
+    }
+
+    fn after_event(&mut self, ctx: &mut Context, n: usize) {
+        while let Some(effect) = self.nodes[n].core.as_mut().and_then(Core::poll_effect) {
+            self.execute_effect(ctx, n, effect);
+        }
+        self.nodes[n].schedule_wake(ctx);
+        self.check.after_event(ctx, &self.nodes, n);
+        if let Some(metrics) = &mut self.metrics {
+            metrics.observe(&self.nodes[n], ctx.now);
+        }
+    }
+
+    fn execute_effect(&mut self, ctx: &mut Context, n: usize, effect: Effect) {
+        match effect {
+            Effect::Send { to, datagram, bytes, .. } => {
+                self.hash.mix_bytes(&bytes);
+                self.check.check_message(ctx, &self.nodes, n, to, datagram, &bytes);
+                if let Some(to) = self.nodes.index_of(to) {
+                    self.net.send(ctx, &self.nodes, n, to, datagram, bytes);
+                }
+            }
+            Effect::Persist { id, writes, is_retry } => self.persist(ctx, n, id, writes, is_retry),
+            Effect::Engine { op, operation } => self.engine_submit(ctx, n, op, operation),
+            Effect::Publish { version, table } => self.nodes[n].mesh.publish(ctx, &mut self.rng, version, table),
+            Effect::AwaitDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
+            Effect::Reply { id, reply } => self.requests.handle_reply(ctx, &self.nodes, &mut self.check, n, id, reply),
+            Effect::Ban(nodes) => {
+                self.nodes[n].banned = nodes;
+                self.net.close_banned(ctx, &self.nodes, n);
+            }
+            Effect::Notice(notice) => self.handle_notice(ctx, n, notice),
+            Effect::Stopped => {
+                ctx.log(Some(n), || "stopped".to_owned());
+                if self.nodes[n].removal_noticed {
+                    self.nodes[n].gone = true;
+                }
+                self.stop_process(ctx, n, true, false);
+                if let Some(at) = self.nodes[n].restart_at {
+                    ctx.schedule_at(at, SimEvent::Start { node: n });
+                }
+            }
+        }
+    }
+
+    fn handle_notice(&mut self, ctx: &mut Context, n: usize, notice: Notice) {
+        ctx.log(Some(n), || notices::describe(&self.nodes, n, &notice));
+        notices::hit_probes(&mut ctx.coverage, self.nodes[n].core.as_ref(), &self.voters, &notice);
+        match notice {
+            Notice::Removed => self.nodes[n].removal_noticed = true,
+            Notice::LeaseLost { .. } => check::lease::check_lease_lost(ctx, &self.nodes, n),
+            Notice::NodeUp(node) => self.check.membership.check_liveness_notice(ctx, &self.nodes, n, node, true),
+            Notice::NodeDown(node) => {
+                if let Some(metrics) = &mut self.metrics {
+                    metrics.downs.push((ctx.now, n, node));
+                }
+                self.check.membership.check_liveness_notice(ctx, &self.nodes, n, node, false);
+            }
+            Notice::VoterSetChanged { voters } => self.voters = voters,
+            _ => {}
+        }
+    }
+
+    /// Issues a batch of writes to node `n`'s disk. `is_retry` marks the retry after a failed write.
+    pub fn persist(
+        &mut self,
+        ctx: &mut Context,
+        n: usize,
+        id: PersistId,
+        writes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+        is_retry: bool,
+    ) {
+        self.check.ids.check_persist_id(ctx, n, id);
+        for (key, value) in &writes {
+            self.hash.mix_bytes(key);
+            self.hash.mix_bytes(value.as_deref().unwrap_or_default());
+        }
+        let writes: Writes = match &mut self.metrics {
+            Some(metrics) => {
+                writes.into_iter().map(|(k, v)| (metrics.intern_blob(k), v.map(|v| metrics.intern_blob(v)))).collect()
+            }
+            None => writes.into_iter().map(|(k, v)| (k.into(), v.map(Into::into))).collect(),
+        };
+        let node = &mut self.nodes[n];
+        if node.disk.accepts(is_retry) {
+            self.check.on_write(n, id, &writes);
+            node.disk.issue(id, writes);
+        }
+        let (at, fails) = node.disk.schedule_write(ctx.now, is_retry, self.disk_latency_us, &mut self.disk_rng);
+        let generation = node.generation;
+        if fails {
+            ctx.coverage.hit("a disk was full");
+            ctx.schedule_at(at, SimEvent::WriteFailed { node: n, generation, id });
+        } else {
+            ctx.schedule_at(at, SimEvent::Written { node: n, generation, id });
+        }
+    }
+
+    /// Makes a batch of writes durable and notifies the core.
+    pub fn complete_write(&mut self, ctx: &mut Context, n: usize, id: PersistId) {
+        self.nodes[n].disk.complete(id, ctx.now);
+        self.check.disks[n].acknowledge(id);
+        self.dispatch(ctx, n, Event::Persisted(id));
+    }
+
+    /// Discards a batch of writes and notifies the core.
+    pub fn fail_write(&mut self, ctx: &mut Context, n: usize, id: PersistId) {
+        self.nodes[n].disk.discard(id);
+        self.check.disks[n].discard(id);
+        self.nodes[n].write_failed_at = ctx.now;
+        self.dispatch(ctx, n, Event::PersistFailed { id, reason: "no space left on device".to_owned() });
+    }
+
+    /// Submits an operation to node `n`'s engine.
+    pub fn engine_submit(&mut self, ctx: &mut Context, n: usize, op: OpId, operation: EngineOp) {
+        self.check.ids.check_op_id(ctx, n, op);
+        check::tasks::check_engine_op(ctx, &self.nodes, &self.check.records, n, &operation);
+        let (engine, host) = self.nodes[n].engine_and_host();
+        engine.submit(ctx, host, op, operation);
+    }
+
+    /// Handles a scheduled event of node `n`'s engine.
+    pub fn engine_event(&mut self, ctx: &mut Context, n: usize, event: EngineSimEvent) {
+        if let EngineSimEvent::Process(number) = event {
+            return self.engine_process(ctx, n, number);
+        }
+        let (engine, host) = self.nodes[n].engine_and_host();
+        if let Some(event) = engine.handle(ctx, host, event) {
+            self.dispatch(ctx, n, Event::Engine(event));
+        }
+    }
+
+    /// Starts, continues or completes the pending operation with this number.
+    fn engine_process(&mut self, ctx: &mut Context, n: usize, number: u64) {
+        let (engine, host) = self.nodes[n].engine_and_host();
+        let Some(pending) = engine.take_operation(ctx, host, number) else { return };
+        let signalled = match &pending.operation {
+            EngineOp::Stop { name, .. } if engine.running_container(name).is_some_and(|c| !c.stopping) => {
+                Some(name.clone())
+            }
+            _ => None,
+        };
+        if let Some(wait) = engine.remaining_wait(ctx, host, &pending) {
+            engine.postpone(ctx, host, number, pending, wait);
+            if let Some(name) = signalled {
+                self.check.budgets.check_stop(ctx, &self.nodes, n, &name);
+            }
+            return;
+        }
+        let result = self.engine_execute(ctx, n, &pending.operation);
+        let (engine, host) = self.nodes[n].engine_and_host();
+        engine.finish(ctx, host, &pending, result);
+    }
+
+    /// Applies an operation to node `n`'s engine, and checks the container that it ends or starts.
+    fn engine_execute(&mut self, ctx: &mut Context, n: usize, operation: &EngineOp) -> Result<(), OpError> {
+        let running_task = |nodes: &Nodes, name: &str| nodes[n].engine.running_container(name).map(|c| c.plan.task);
+        let mut starting = None;
+        match operation {
+            EngineOp::Remove { name } if running_task(&self.nodes, name).is_some() => {
+                self.check.budgets.check_stop(ctx, &self.nodes, n, name);
+            }
+            EngineOp::Start { name } if running_task(&self.nodes, name).is_none() => starting = Some(name),
+            _ => {}
+        }
+        let (engine, host) = self.nodes[n].engine_and_host();
+        let result = engine.execute(ctx, host, operation);
+        if let Some(task) = starting.and_then(|name| running_task(&self.nodes, name)) {
+            check::tasks::check_started(ctx, &self.nodes, n, task);
+        }
+        result
+    }
+
+    /// Stops node `n`'s engine for `duration_us`. Each pending operation fails, and takes effect
+    /// now or never.
+    pub fn engine_down(&mut self, ctx: &mut Context, n: usize, duration_us: u64, kills_containers: bool) {
+        const REASON: &str = "connection refused";
+        for pending in self.nodes[n].engine.go_down(ctx, duration_us) {
+            if self.nodes[n].engine.rng.permille(500) {
+                // The driver never receives the real result.
+                let _ = self.engine_execute(ctx, n, &pending.operation);
+            }
+            let (_, host) = self.nodes[n].engine_and_host();
+            host.respond(ctx, &pending, Err(OpError::Unreachable(REASON.to_owned())));
+        }
+        let (engine, host) = self.nodes[n].engine_and_host();
+        engine.disconnect(ctx, host, REASON);
+        if kills_containers {
+            engine.kill_all(ctx, host);
+        }
+        ctx.schedule_in(duration_us, SimEvent::EngineRecovered { node: n });
+    }
+}

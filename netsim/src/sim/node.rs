@@ -1,0 +1,289 @@
+//! Simulated machines. Each has clocks, a disk, a Docker Engine, a data plane and an agent process.
+
+use super::clock::Clock;
+use super::context::Context;
+use super::disk::Disk;
+use super::engine::{Engine, Host};
+use super::event::SimEvent;
+use super::mesh::Mesh;
+use super::plan::{Fault, Plan};
+use super::rng::Rng;
+use peer_core::Core;
+use peer_core::io::{Event, FirstBoot};
+use peer_model::ids::NodeId;
+use peer_model::record::Term;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
+
+/// A node that handles more events than this in one second is in a busy loop (violation `storm`).
+const MAX_EVENTS_PER_SECOND: u32 = 60_000;
+
+/// A simulated machine and its agent. All times are true time in microseconds.
+pub struct Node {
+    /// The node's position in [`Nodes`].
+    pub index: usize,
+    /// The node's id. It changes when the machine is replaced.
+    pub id: NodeId,
+    /// The agent's core. `None` while the process is not running.
+    pub core: Option<Core>,
+    /// Number of times the simulator has started the agent. This is separate from the generation in
+    /// the membership protocol.
+    pub generation: u32,
+    /// When the agent last started.
+    pub started_at: u64,
+    /// The machine's clocks.
+    pub clock: Clock,
+    /// The machine's disk.
+    pub disk: Disk,
+    /// The machine's Docker Engine.
+    pub engine: Engine,
+    /// The node's data plane.
+    pub mesh: Mesh,
+    /// The nodes whose connections this node rejects.
+    pub banned: BTreeSet<NodeId>,
+    /// The settings for the agent's first boot on this machine.
+    pub first_boot: Option<FirstBoot>,
+    /// The process is frozen until this time.
+    pub paused_until: u64,
+    /// The process is slow until this time.
+    pub slow_until: u64,
+    /// Processing time of each event while the process is slow.
+    pub slow_cost_us: u64,
+    /// When a slow process has finished its current event.
+    busy_until: u64,
+    /// When the deferred events are retried. Later events queue behind them, even if the pause has
+    /// been extended since.
+    queued_until: u64,
+    /// When the core's timer expires, or `u64::MAX` if it is not set.
+    wake_at: u64,
+    /// Whether the node takes no part: it has not joined yet, was removed, or stays down
+    /// permanently.
+    pub gone: bool,
+    /// Whether the agent has reported that it was removed from the cluster.
+    pub removal_noticed: bool,
+    /// When the agent starts again after a graceful stop.
+    pub restart_at: Option<u64>,
+    /// The offset of an active large clock jump, or 0.
+    pub clock_jump_ms: i64,
+    /// Whether other nodes reject this node's writes because its clock was days ahead. Replacing
+    /// the machine resets it.
+    pub writes_rejected: bool,
+    /// Whether the node's disk has ever been restored from a snapshot.
+    pub was_restored: bool,
+    /// Whether the next start is the first one from a restored disk.
+    pub starts_from_snapshot: bool,
+    /// When a disk write last failed.
+    pub write_failed_at: u64,
+    events_this_second: u32,
+}
+
+impl Node {
+    fn new(index: usize, plan: &Plan, rng: &mut Rng) -> Self {
+        let conditions = &plan.conditions;
+        let ppm = rng.below(2 * u64::from(conditions.drift_ppm) + 1) as i64 - i64::from(conditions.drift_ppm);
+        let offset_ms = rng.below(2 * conditions.wall_offset_ms + 1) as i64 - conditions.wall_offset_ms as i64;
+        let restores_disks = plan.faults.iter().any(|f| matches!(f.fault, Fault::DiskRollback { .. }));
+        Self {
+            index,
+            id: NodeId::from_u128(rng.next_u128()),
+            core: None,
+            generation: 0,
+            started_at: 0,
+            clock: Clock::new(ppm, offset_ms),
+            disk: Disk::new(restores_disks),
+            engine: Engine::new(plan.seed, index, conditions.engine_latency_us),
+            mesh: Mesh::default(),
+            banned: BTreeSet::new(),
+            first_boot: None,
+            paused_until: 0,
+            slow_until: 0,
+            slow_cost_us: 0,
+            busy_until: 0,
+            queued_until: 0,
+            wake_at: u64::MAX,
+            // Nodes that join later take no part yet.
+            gone: index >= plan.nodes,
+            removal_noticed: false,
+            restart_at: None,
+            clock_jump_ms: 0,
+            writes_rejected: false,
+            was_restored: false,
+            starts_from_snapshot: false,
+            write_failed_at: 0,
+            events_this_second: 0,
+        }
+    }
+
+    /// Returns whether this generation of the agent is still running.
+    pub fn is_running(&self, generation: u32) -> bool {
+        self.generation == generation && self.core.is_some()
+    }
+
+    /// Returns the term in which the node holds the lease according to its own clock.
+    pub fn held_term(&self, now: u64) -> Option<Term> {
+        self.core.as_ref()?.inspect().held_term(self.clock.now(now).mono)
+    }
+
+    /// Returns the engine, and the parts of the machine that the engine reads.
+    pub fn engine_and_host(&mut self) -> (&mut Engine, Host<'_>) {
+        let host = Host { node: self.index, generation: self.generation, core: self.core.as_ref(), clock: &self.clock };
+        (&mut self.engine, host)
+    }
+
+    /// Prepares for a new agent process. The caller boots the core.
+    pub fn begin_generation(&mut self, ctx: &mut Context) {
+        self.generation += 1;
+        self.started_at = ctx.now;
+        self.busy_until = 0;
+        self.wake_at = u64::MAX;
+        self.restart_at = None;
+        self.mesh.restart(ctx, self.index, self.generation);
+    }
+
+    /// Pauses the process. Never shortens an existing pause, so that the deferred events keep their
+    /// order.
+    pub fn pause(&mut self, until: u64) {
+        self.paused_until = self.paused_until.max(until);
+    }
+
+    /// Undoes a large clock jump.
+    pub fn correct_clock(&mut self) {
+        self.clock.jump(-std::mem::take(&mut self.clock_jump_ms));
+    }
+
+    /// Offers an event to the process. Returns the time at which to offer it again if the process
+    /// is paused or busy.
+    pub fn defer(&mut self, event: &SimEvent, now: u64) -> Option<u64> {
+        let free_at = self.paused_until.max(self.busy_until);
+        if free_at <= now {
+            if self.slow_until > now {
+                self.busy_until = now + self.slow_cost_us;
+            }
+            return None;
+        }
+        if matches!(event, SimEvent::LinkTimeout { .. }) {
+            return None;
+        }
+        self.queued_until = if self.queued_until > now { self.queued_until.min(free_at) } else { free_at };
+        Some(self.queued_until)
+    }
+
+    /// Passes an event to the core. Returns false if the agent is not running.
+    pub fn handle(&mut self, event: Event, now: u64) -> bool {
+        let Some(core) = self.core.as_mut() else { return false };
+        self.events_this_second += 1;
+        core.handle(event, self.clock.now(now));
+        true
+    }
+
+    /// Reports a busy loop. Must be called once per second.
+    pub fn check_event_rate(&mut self, ctx: &mut Context) {
+        let count = std::mem::take(&mut self.events_this_second);
+        if count > MAX_EVENTS_PER_SECOND {
+            ctx.report_violation("storm", || format!("n{} handled {count} events within a second", self.index));
+        }
+    }
+
+    /// Handles an expired timer. Returns the event for the core if its deadline has been reached.
+    pub fn wake(&mut self, ctx: &mut Context, generation: u32) -> Option<Event> {
+        if !self.is_running(generation) || self.wake_at > ctx.now {
+            return None;
+        }
+        self.wake_at = u64::MAX;
+        if self.deadline().is_some_and(|due| due <= ctx.now) {
+            return Some(Event::Wake);
+        }
+        self.schedule_wake(ctx);
+        None
+    }
+
+    /// Sets the timer to the core's deadline, unless it already expires earlier.
+    pub fn schedule_wake(&mut self, ctx: &mut Context) {
+        let Some(at) = self.deadline() else { return };
+        // Timers have a minimum delay of 100 µs.
+        let at = at.max(ctx.now + 100);
+        if at < self.wake_at {
+            self.wake_at = at;
+            ctx.schedule_at(at, SimEvent::Wake { node: self.index, generation: self.generation });
+        }
+    }
+
+    /// Returns the core's deadline in true time.
+    fn deadline(&self) -> Option<u64> {
+        Some(self.clock.true_time_of(self.core.as_ref()?.deadline()?))
+    }
+}
+
+/// All machines, including those that join later. Dereferences to a slice.
+pub struct Nodes {
+    nodes: Vec<Node>,
+    by_id: BTreeMap<NodeId, usize>,
+    /// The former ids of machines that were replaced.
+    pub replaced: Vec<NodeId>,
+}
+
+impl Nodes {
+    /// Creates the machines of a plan, with random ids and clock errors. No agent is running yet.
+    pub fn new(plan: &Plan, rng: &mut Rng) -> Self {
+        let nodes: Vec<Node> = (0..plan.total_nodes()).map(|index| Node::new(index, plan, rng)).collect();
+        let by_id = nodes.iter().map(|node| (node.id, node.index)).collect();
+        Self { nodes, by_id, replaced: Vec::new() }
+    }
+
+    /// Returns the index of the node with this id, or `None` if its machine was replaced.
+    pub fn index_of(&self, node: NodeId) -> Option<usize> {
+        self.by_id.get(&node).copied()
+    }
+
+    /// Returns a node's name for log messages, such as `n3`.
+    pub fn name(&self, node: NodeId) -> String {
+        self.index_of(node).map_or_else(|| "a replaced machine".to_owned(), |n| format!("n{n}"))
+    }
+
+    /// Returns the index and the core of each member whose agent is running.
+    pub fn running_cores(&self) -> impl Iterator<Item = (usize, &Core)> {
+        self.nodes.iter().enumerate().filter(|(_, n)| !n.gone).filter_map(|(i, n)| Some((i, n.core.as_ref()?)))
+    }
+
+    /// Returns the node that holds the lease according to its own clock.
+    pub fn leader(&self, now: u64) -> Option<usize> {
+        self.iter().position(|node| !node.gone && node.held_term(now).is_some())
+    }
+
+    /// Returns the first node that can respond to a client, starting at index `from` and wrapping
+    /// around.
+    pub fn first_responsive(&self, from: usize, now: u64) -> Option<usize> {
+        let responds = |node: &Node| node.core.is_some() && node.paused_until <= now && node.restart_at.is_none();
+        (0..self.len()).map(|n| (from + n) % self.len()).find(|n| responds(&self[*n]))
+    }
+
+    /// Replaces machine `n` with an empty one that has the given id.
+    pub fn replace(&mut self, n: usize, id: NodeId) {
+        let node = &mut self.nodes[n];
+        let old = std::mem::replace(&mut node.id, id);
+        self.by_id.remove(&old);
+        self.by_id.insert(id, n);
+        self.replaced.push(old);
+        node.first_boot = None;
+        node.banned.clear();
+        node.correct_clock();
+        node.clock.reset_max_offset();
+        node.writes_rejected = false;
+        node.disk.wipe();
+        node.engine.wipe();
+    }
+}
+
+impl Deref for Nodes {
+    type Target = [Node];
+
+    fn deref(&self) -> &[Node] {
+        &self.nodes
+    }
+}
+
+impl DerefMut for Nodes {
+    fn deref_mut(&mut self) -> &mut [Node] {
+        &mut self.nodes
+    }
+}
