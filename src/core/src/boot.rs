@@ -1,11 +1,33 @@
 //! Startup of the core, either from persisted state or as a new node.
 
-use super::io::{Boot, Effect};
-use super::*;
-use peer_model::record::ClusterSettings;
+use crate::cluster::{ClusterState, Members, SpecCache};
+use crate::cluster_events::ChangeTracker;
+use crate::housekeeping::Housekeeping;
+use crate::io::{Boot, Effect, FirstBoot};
+use crate::leader::Leader;
+use crate::local::{LocalDescription, LocalTasks, NodePortAllocator, PermitClient};
+use crate::outbox::Outbox;
+use crate::replication::Replication;
+use crate::requests::PendingWrites;
+use crate::routing::{Deregistrations, Routes};
+use crate::shutdown::Shutdown;
+use crate::{Core, disk};
+use peer_lease::Lease;
+use peer_membership::Membership;
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::limits;
+use peer_model::node::NodeSpec;
+use peer_model::record::{ClusterSettings, Key, Term, Value};
+use peer_model::time::{MonoTime, Now};
 use peer_model::voter_set::VoterSet;
+use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
+use peer_store::Store;
+use peer_worker::Worker;
 use rand::SeedableRng;
+use rand::rngs::ChaCha8Rng;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The reason why the core could not start from the persisted state.
 #[derive(Debug, thiserror::Error)]
@@ -13,8 +35,8 @@ pub enum BootError {
     /// The store's records could not be loaded.
     #[error("cannot read the stored records: {0}")]
     Store(#[from] peer_store::LoadError),
-    #[error("cannot read the stored {name}: {reason}")]
     /// A persisted value outside the store could not be decoded.
+    #[error("cannot read the stored {name}: {reason}")]
     Value {
         /// The name of the value, such as "member table".
         name: &'static str,
@@ -34,25 +56,11 @@ impl Core {
     /// Fails if the persisted state is incomplete or cannot be decoded.
     pub fn boot(boot: Boot, now: Now) -> Result<Self, BootError> {
         let me = boot.node;
-        let generation = read_value::<u64>(&boot, DISK_GENERATION, "generation number")?.unwrap_or(0) + 1;
-        let members = read_value::<Vec<MemberEntry>>(&boot, DISK_MEMBERS, "member table")?.unwrap_or_default();
-        let durable =
-            match (read_value::<peer_lease::DurableState>(&boot, DISK_LEASE, "lease state")?, &boot.first_boot) {
-                (Some(durable), _) => durable,
-                (None, Some(first_boot)) => peer_lease::DurableState {
-                    promised: Term::ZERO,
-                    voter_set: initial_voter_set(me, first_boot.members.is_none()),
-                    round_used: 0,
-                    promise_floor: Term::ZERO,
-                    restored: false,
-                },
-                (None, None) => return Err(BootError::MissingLeaseState),
-            };
-        let recovery_state = read_value::<(Term, bool)>(&boot, DISK_PROMISE_FLOOR, "lease state")?;
-        let (floor, restored) = recovery_state.unwrap_or((Term::ZERO, false));
-        let durable = peer_lease::DurableState { promise_floor: floor, restored, ..durable };
+        let generation = read_value::<u64>(&boot, disk::GENERATION, "generation number")?.unwrap_or(0) + 1;
+        let members = read_value::<Vec<MemberEntry>>(&boot, disk::MEMBERS, "member table")?.unwrap_or_default();
+        let durable = read_lease_state(&boot)?;
         let store = Store::load(me, boot.boot_id, boot.alloc_record, &boot.durable)?;
-        let permits = read_value::<BTreeMap<TaskId, u64>>(&boot, DISK_PERMITS, "run permits")?.unwrap_or_default();
+        let permits = read_value::<BTreeMap<TaskId, u64>>(&boot, disk::PERMITS, "run permits")?.unwrap_or_default();
         let seed = boot.boot_id;
         let timing = boot.timing;
         let membership_config = peer_membership::Config {
@@ -65,159 +73,127 @@ impl Core {
             lease_duration: timing.lease_hold_duration,
             renew_interval: timing.lease_renew_interval,
         };
-        let joined = match store.get(&Key::NodeDescription(me)) {
-            Some(Value::NodeDescription(description)) => description.joined,
-            _ => now.wall,
-        };
-        let description = NodeDescription {
-            id: me,
-            hostname: boot.hostname.clone(),
-            addr: boot.addr,
-            os: String::new(),
-            arch: String::new(),
-            nano_cpus: 0,
-            memory_bytes: 0,
-            agent_version: boot.agent_version.clone(),
-            engine_version: String::new(),
-            engine_labels: BTreeMap::new(),
-            engine: EngineState::Unknown,
-            boot_id: boot.boot_id,
-            joined,
-            blocked_ports: BTreeMap::new(),
-        };
         let owner = peer_model::engine::ContainerOwner { cluster: boot.cluster, node: me };
+        let membership = Membership::new(me, boot.addr, generation, membership_config, seed ^ 1, now.mono);
+        let worker = Worker::new(owner, boot.hostname.clone(), 1, now.mono);
         let mut core = Self {
-            cluster: boot.cluster,
-            me,
-            addr: boot.addr,
+            description: LocalDescription::new(&boot, &store, now),
+            cluster: ClusterState {
+                id: boot.cluster,
+                store,
+                specs: SpecCache::default(),
+                members: Members::new(me, boot.addr, membership),
+                lease: Lease::new(me, lease_timing, durable.clone(), boot.first_boot.is_some(), seed ^ 2, now.mono),
+            },
             outbox: Outbox::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
-            membership: Membership::new(me, boot.addr, generation, membership_config, seed ^ 1, now.mono),
-            generation_persist: PersistId(0),
-            lease: Lease::new(me, lease_timing, durable.clone(), boot.first_boot.is_some(), seed ^ 2, now.mono),
-            worker: Worker::new(owner, boot.hostname.clone(), 1, now.mono),
-            store,
-            description,
-            leader_state: None,
-            specs: BTreeMap::new(),
-            unwritten_statuses: Vec::new(),
-            node_ports: node_ports::NodePortAllocator::new(boot.node_ports_enabled, seed),
-            pending_writes: Vec::new(),
-            quorum_rtt: quorum_probe::QuorumRtt::with_initial_timeout(timing.probe_rtt),
-            deregistrations: deregister::Deregistrations::default(),
-            permit_client: fencing::PermitClient::default(),
-            routes: routing::Routes::new(me),
-            removed: BTreeSet::new(),
-            rejected_by: BTreeSet::new(),
-            ban_due: false,
-            tombstone_retention: timing.tombstone_retention,
-            clock_jumps: clock_jump::ClockJumpDetector::new(now),
-            orphans: orphans::OrphanTracker::default(),
-            members_persisted: Vec::new(),
-            relay_queue: replication::RelayQueue::default(),
-            eager_sync_window: (now.mono, 0),
-            next_anti_entropy: now.mono + idle_backoff::ANTI_ENTROPY_INTERVAL,
-            startup_until: now.mono + STARTUP_PERIOD,
-            started: now.wall,
-            next_housekeeping: now.mono + HOUSEKEEPING_INTERVAL,
-            stop_deadline: None,
-            suspicions: 0,
-            refuted: 0,
-            event_recorder: None,
-            change_count: 0,
-            last_activity: idle_backoff::LastActivity::new(now.mono),
-            liveness_dirty: true,
-            liveness_changed: BTreeSet::new(),
-            synced_removal_count: None,
+            replication: Replication::new(now.mono),
+            pending_writes: PendingWrites::new(timing.probe_rtt),
+            leader: Leader::default(),
+            local: LocalTasks::new(owner, worker, NodePortAllocator::new(boot.node_ports_enabled, seed)),
+            permits: PermitClient::default(),
+            routes: Routes::new(me),
+            deregistrations: Deregistrations::default(),
+            housekeeping: Housekeeping::new(timing.tombstone_retention, now),
+            shutdown: Shutdown::default(),
+            changes: ChangeTracker::new(now.wall),
             last_now: now,
         };
         // The voter set may change only after a leader has caught up with a majority of the voters.
-        core.lease.forbid_changes();
+        core.cluster.lease.forbid_changes();
         core.start(generation, durable, members, boot.first_boot, permits, now);
         Ok(core)
     }
 
+    /// Persists the new generation and a new node's initial state, then starts the components.
     fn start(
         &mut self,
         generation: u64,
         durable: peer_lease::DurableState,
         members: Vec<MemberEntry>,
-        first_boot: Option<io::FirstBoot>,
+        first_boot: Option<FirstBoot>,
         permits: BTreeMap<TaskId, u64>,
         now: Now,
     ) {
-        let mut writes = vec![(DISK_GENERATION.to_vec(), Some(codec::encode(&generation)))];
+        let me = self.cluster.me();
+        let mut writes = Vec::new();
         if first_boot.is_some() {
-            writes.push((DISK_LEASE.to_vec(), Some(codec::encode(&durable))));
+            writes.push(disk::put(disk::LEASE, &durable));
         }
         let mut seeds = members;
         if let Some(first_boot) = first_boot {
             if let Some(members) = first_boot.members {
-                writes.push((DISK_MEMBERS.to_vec(), Some(codec::encode(&members))));
+                writes.push(disk::put(disk::MEMBERS, &members));
                 seeds = members;
             } else {
                 let settings = ClusterSettings { created: now.wall, join_secret: first_boot.join_secret };
-                self.store.write(vec![(Key::Cluster, Some(Value::Cluster(settings)))], Term::ZERO, now);
+                self.cluster.store.write(vec![(Key::Cluster, Some(Value::Cluster(settings)))], Term::ZERO, now);
             }
             let node_spec =
-                NodeSpec { availability: first_boot.availability, labels: first_boot.labels, ..NodeSpec::new(self.me) };
-            self.store.write(vec![(Key::NodeSpec(self.me), Some(Value::NodeSpec(node_spec)))], Term::ZERO, now);
+                NodeSpec { availability: first_boot.availability, labels: first_boot.labels, ..NodeSpec::new(me) };
+            self.cluster.store.write(vec![(Key::NodeSpec(me), Some(Value::NodeSpec(node_spec)))], Term::ZERO, now);
         }
         // The initial state is written atomically. A partial write could lose the join secret,
         // which no other node has yet.
         let mut other_outputs = Vec::new();
-        while let Some(output) = self.store.poll_output() {
+        while let Some(output) = self.cluster.store.poll_output() {
             match output {
                 peer_store::Output::Persist(store_writes) => writes.extend(store_writes),
                 other => other_outputs.push(other),
             }
         }
-        self.generation_persist = self.outbox.persist(writes);
+        self.cluster.members.persist_generation(generation, writes, &mut self.outbox);
         other_outputs.into_iter().for_each(|output| self.on_store(output, now));
         self.load_records(now);
-        self.restore_permits(permits, now);
-        self.membership.restore(seeds, now.mono);
-        self.write_description(now);
+        for (task, until) in permits {
+            self.local.worker.restore_permit(task, MonoTime(until), now);
+        }
+        self.cluster.members.detector.restore(seeds, now.mono);
+        self.description.write(&mut self.cluster.store, now);
         // The data plane starts with an empty route table and reports when it has applied it.
         self.outbox.push_now(Effect::Publish { version: 0, table: Arc::default() });
         self.run_to_fixpoint(now);
     }
 
-    /// Initializes the subsystems from the records that earlier generations persisted.
+    /// Initializes the components from the records that earlier generations persisted.
     fn load_records(&mut self, now: Now) {
-        let removed: Vec<NodeId> = self.store.nodes().into_iter().filter(|n| self.node_spec(*n).removed).collect();
-        for node in removed {
+        for node in self.cluster.store.nodes() {
             self.check_removal(node, now);
         }
-        if let Some(Value::VoterSet(voter_set)) = self.store.get(&Key::VoterSet) {
-            self.lease.learn_voter_set(voter_set.clone(), now.mono);
+        self.cluster.learn_voter_set(now.mono);
+        let ClusterState { store, specs, lease, .. } = &mut self.cluster;
+        if let Some(term) = store.records().map(|r| r.stamp.term).max() {
+            lease.observe_term(term, now.mono);
         }
-        if let Some(term) = self.store.records().map(|r| r.stamp.term).max() {
-            self.lease.observe_term(term, now.mono);
+        for (service, revision) in store.all_revisions() {
+            specs.load(service, revision, store, &mut self.outbox);
         }
-        let revisions: Vec<_> = self.store.all_revisions().collect();
-        for (service, revision) in revisions {
-            self.spec(service, revision);
+        for task in store.tasks() {
+            self.routes.task_changed(task.id, store);
         }
-        for task in self.store.tasks() {
-            self.routes.task_changed(task.id, &self.store);
-        }
-        for status in self.store.statuses().filter(|s| s.node == self.me) {
-            self.node_ports.restore(status);
-        }
-        for service in self.store.services() {
+        for service in store.services() {
             self.routes.service_changed(service.id);
         }
-        let local_tasks: Vec<TaskId> = self.store.tasks().filter(|t| t.node == Some(self.me)).map(|t| t.id).collect();
-        for task in local_tasks {
-            self.assign(task, now);
-        }
-        // A task that was removed while the agent was stopped may still have a container here.
-        let deleted_tasks: Vec<TaskId> = self.store.deleted_tasks().collect();
-        for task in deleted_tasks {
-            self.worker.remove_task(task, now);
-        }
+        self.local.restore(store, specs, &mut self.outbox, now);
     }
+}
+
+/// Returns the persisted lease state, or the initial one on the first start.
+fn read_lease_state(boot: &Boot) -> Result<peer_lease::DurableState, BootError> {
+    let durable = match (read_value::<peer_lease::DurableState>(boot, disk::LEASE, "lease state")?, &boot.first_boot) {
+        (Some(durable), _) => durable,
+        (None, Some(first_boot)) => peer_lease::DurableState {
+            promised: Term::ZERO,
+            voter_set: initial_voter_set(boot.node, first_boot.members.is_none()),
+            round_used: 0,
+            promise_floor: Term::ZERO,
+            restored: false,
+        },
+        (None, None) => return Err(BootError::MissingLeaseState),
+    };
+    let recovery_state = read_value::<(Term, bool)>(boot, disk::PROMISE_FLOOR, "lease state")?;
+    let (promise_floor, restored) = recovery_state.unwrap_or((Term::ZERO, false));
+    Ok(peer_lease::DurableState { promise_floor, restored, ..durable })
 }
 
 /// Returns the initial voter set. The founder is the only voter at first. A joining node starts

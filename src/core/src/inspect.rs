@@ -1,11 +1,20 @@
 //! Read-only access to the core for invariant checkers, and decoders for its messages and its disk.
 
-use super::*;
+use crate::routing::MAX_PENDING_CONFIRMATIONS;
+use crate::{Core, disk};
 use peer_membership::Member;
-use peer_model::record::{LogId, Record};
+use peer_model::ids::NodeId;
+use peer_model::limits;
+use peer_model::node::{Liveness, NodeDescription};
+use peer_model::record::{Key, LogId, Record, RevisionId, Term};
+use peer_model::spec::ServiceSpec;
+use peer_model::time::{MonoTime, Now};
 use peer_model::voter_set::VoterSet;
-use peer_model::wire::message::{LeaseMessage, VersionVector};
-use std::sync::OnceLock;
+use peer_model::wire::codec;
+use peer_model::wire::message::{LeaseMessage, Message, VersionVector};
+use peer_store::Store;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 
 /// A read-only view of a core's internal state, returned by [`Core::inspect`]. The simulator uses
 /// it to check each core after every step.
@@ -17,90 +26,85 @@ pub struct Inspector<'a> {
 impl<'a> Inspector<'a> {
     /// Returns the local record store.
     pub fn store(self) -> &'a Store {
-        &self.core.store
+        &self.core.cluster.store
     }
 
     /// Returns the term in which this node holds the lease at `now`, by its own clock.
     pub fn held_term(self, now: MonoTime) -> Option<Term> {
-        self.core.lease.held_term(now)
+        self.core.cluster.lease.held_term(now)
     }
 
     /// Returns the term in which this node holds the lease, and when the lease expires unless it is
     /// renewed.
     pub fn held_lease(self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        self.core.lease.held_until(now)
+        self.core.cluster.lease.held_until(now)
     }
 
     /// Returns true if this node is still recovering its promises and does not vote yet.
     pub fn is_recovering(self) -> bool {
-        self.core.lease.is_recovering()
+        self.core.cluster.lease.is_recovering()
     }
 
     /// Returns true if this node holds the lease and has caught up with a majority of the voters,
     /// so that it makes decisions.
     pub fn is_active_leader(self, now: MonoTime) -> bool {
-        self.core.lease.held_term(now).is_some() && self.core.leader_state.as_ref().is_some_and(|l| l.is_ready())
+        self.core.cluster.lease.held_term(now).is_some() && self.core.leader.is_ready()
     }
 
     /// Returns this node's current voter set.
     pub fn voter_set(self) -> &'a VoterSet {
-        self.core.lease.voter_set()
+        self.core.cluster.lease.voter_set()
     }
 
     /// Returns the other members in the membership table.
     pub fn members(self) -> impl Iterator<Item = Member> {
-        self.core.membership.members()
+        self.core.cluster.members.detector.members()
     }
 
     /// Returns this node's generation number.
     pub fn generation(self) -> u64 {
-        self.core.membership.generation()
+        self.core.cluster.members.detector.generation()
     }
 
     /// Returns a member's latest known generation number and its liveness.
     pub fn member_generation(self, node: NodeId) -> Option<(u64, Liveness)> {
-        self.core.membership.member_generation(node)
+        self.core.cluster.members.detector.member_generation(node)
     }
 
     /// Returns the number of other members that are alive or suspect.
     pub fn live_peer_count(self) -> usize {
-        self.core.membership.live_count()
+        self.core.cluster.members.detector.live_count()
     }
 
     /// Returns when this node next announces itself to members that it does not see as alive.
     pub fn next_announcement(self) -> MonoTime {
-        self.core.membership.next_announce_at()
+        self.core.cluster.members.detector.next_announce_at()
     }
 
     /// Returns true if the node is known to be removed from the cluster.
     pub fn is_removed(self, node: NodeId) -> bool {
-        self.core.removed.contains(&node)
+        self.core.cluster.members.is_removed(node)
     }
 
     /// Returns the highest ballot that this voter has promised. It may not be durable yet.
     pub fn promised(self) -> Term {
-        self.core.lease.promised()
+        self.core.cluster.lease.promised()
     }
 
     /// Returns the term to which this voter has granted the lease, and when the grant expires.
     pub fn granted(self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        self.core.lease.granted(now)
+        self.core.cluster.lease.granted(now)
     }
 
     /// Returns the parsed spec of a revision, if its record has arrived.
     pub fn parsed_spec(self, revision: RevisionId) -> Option<&'a Arc<ServiceSpec>> {
-        self.core.specs.get(&revision)
+        self.core.cluster.specs.get(revision)
     }
 
     /// Returns the changes that the leader would make if it planned again now. Must be empty
     /// directly after a plan.
     pub fn dry_run_plan(self, now: Now) -> Vec<String> {
-        let Some(leader) =
-            self.core.leader_state.as_ref().filter(|l| self.core.lease.held_term(now.mono) == Some(l.term()))
-        else {
-            return Vec::new();
-        };
-        leader.dry_run_plan(self.core, now)
+        self.core.leader.dry_run_plan(&self.core.cluster, now)
     }
 
     /// Returns the name, current size and limit of each bounded collection.
@@ -110,21 +114,21 @@ impl<'a> Inspector<'a> {
             (
                 "pending route confirmations",
                 self.core.deregistrations.pending_confirmations(),
-                deregister::MAX_PENDING_CONFIRMATIONS,
+                MAX_PENDING_CONFIRMATIONS,
             ),
-            ("members", self.core.membership.members().count(), limits::MAX_MEMBERS),
-            ("voters", self.core.lease.voter_set().voters.len(), peer_lease::MAX_VOTERS),
+            ("members", self.core.cluster.members.detector.members().count(), limits::MAX_MEMBERS),
+            ("voters", self.core.cluster.lease.voter_set().voters.len(), peer_lease::MAX_VOTERS),
         ]
     }
 
     /// Returns this node's description, which may be newer than its record.
     pub(crate) fn description(self) -> &'a NodeDescription {
-        &self.core.description
+        self.core.description.get()
     }
 
     /// Returns the version of the latest route table that the data plane has applied.
     pub(crate) fn applied_route_version(self) -> u64 {
-        self.core.routes.applied
+        self.core.routes.applied()
     }
 }
 
@@ -177,7 +181,7 @@ pub trait PersistedState {
 
     /// Returns the persisted lease state, including the node's promises.
     fn lease(&self) -> Option<peer_lease::DurableState> {
-        codec::decode(self.raw_value(DISK_LEASE)?, limits::MAX_MESSAGE_BYTES).ok()
+        codec::decode(self.raw_value(disk::LEASE)?, limits::MAX_MESSAGE_BYTES).ok()
     }
 }
 

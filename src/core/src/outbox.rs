@@ -7,7 +7,7 @@
 //! A failed write is merged with all later writes and retried until it succeeds. Until then,
 //! effects stay held back and this node promises nothing.
 
-use super::io::{Effect, PersistId};
+use crate::io::{Effect, Notice, PersistId};
 use peer_model::engine::EngineOp;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{self, MAX_GATED_EFFECTS};
@@ -90,6 +90,16 @@ impl Outbox {
     /// Queues an effect without waiting. The effect must not imply that anything is durable.
     pub fn push_now(&mut self, effect: Effect) {
         self.ready.push_back(effect);
+    }
+
+    /// Queues a log entry without waiting.
+    pub fn notice(&mut self, notice: Notice) {
+        self.push_now(Effect::Notice(notice));
+    }
+
+    /// Queues a warning for the log without waiting.
+    pub fn warn(&mut self, text: impl Into<String>) {
+        self.notice(Notice::Warning(text.into()));
     }
 
     /// Returns true if the effect may proceed while the disk is failing. Containers must still
@@ -234,7 +244,6 @@ fn last_write_per_key(writes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::Notice;
     use peer_model::engine::OpId;
 
     fn effect(n: u32) -> Effect {

@@ -10,17 +10,19 @@
 //! - A freed port is reused as late as possible, because another node may still have a stale route
 //!   to it.
 
-use super::*;
+use peer_model::ids::{ServiceId, TaskId};
 use peer_model::limits::NODE_PORT_RANGE;
 use peer_model::spec::Protocol;
-use peer_model::task::{NodePort, StatusDetail};
+use peer_model::task::{NodePort, StatusDetail, TaskStatus};
+use peer_store::Store;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The protocol and number of a port inside a container.
-pub(super) type Target = (Protocol, u16);
+pub type Target = (Protocol, u16);
 
 /// The node ports allocated on this node.
 #[derive(Default)]
-pub(super) struct NodePortAllocator {
+pub struct NodePortAllocator {
     /// True if this node's data plane supports node ports.
     enabled: bool,
     allocated: BTreeMap<(TaskId, Target), u16>,
@@ -80,50 +82,23 @@ impl NodePortAllocator {
     }
 
     /// Returns the node port information for the status of a running task.
-    fn standing(&self, task: TaskId, targets: &[Target]) -> StatusDetail {
+    pub fn status_detail(&self, task: TaskId, targets: &[Target]) -> StatusDetail {
         let node_ports = self.ports_of(task, targets);
         if node_ports.is_empty() { StatusDetail::Empty } else { StatusDetail::NodePorts(node_ports) }
     }
 }
 
-impl Core {
-    /// Returns the container ports to which the routing mesh forwards a service's traffic.
-    pub(super) fn targets(&self, service: peer_model::ids::ServiceId) -> Vec<Target> {
-        let ports = self.store.service(service).map(|s| s.ports.as_slice()).unwrap_or_default();
-        let routed = ports.iter().filter(|p| peer_routing::is_routed(p)).map(|p| (p.protocol, p.target));
-        routed.collect::<BTreeSet<Target>>().into_iter().collect()
-    }
-
-    /// Adds the node ports to a status from the worker, and frees them if the task has ended.
-    pub(super) fn with_node_ports(&mut self, mut status: TaskStatus) -> TaskStatus {
-        if status.phase == TaskPhase::Running {
-            let targets = self.routes.service_of(status.task).map(|service| self.targets(service)).unwrap_or_default();
-            status.detail = self.node_ports.standing(status.task, &targets);
-        } else if let StatusDetail::NodePorts(_) = status.detail {
-            status.detail = StatusDetail::Empty;
-        }
-        if status.has_ended() {
-            self.node_ports.release(status.task);
-        }
-        status
-    }
-
-    /// Queues a running local task's status again if its recorded node ports are out of date.
-    /// Returns true if it did. `targets` are the target ports of the task's service.
-    pub(super) fn refresh_node_ports(&mut self, task: TaskId, targets: &[Target]) -> bool {
-        let Some(current) = self.worker.status(task).filter(|s| s.phase == TaskPhase::Running) else { return false };
-        let recorded = self.store.status(task).filter(|s| (s.phase, s.attempt) == (current.phase, current.attempt));
-        let is_stale = recorded.is_some_and(|recorded| recorded.detail != self.node_ports.standing(task, targets));
-        if is_stale {
-            self.unwritten_statuses.push(current.clone());
-        }
-        is_stale
-    }
+/// Returns the container ports to which the routing mesh forwards a service's traffic.
+pub fn targets(store: &Store, service: ServiceId) -> Vec<Target> {
+    let ports = store.service(service).map(|s| s.ports.as_slice()).unwrap_or_default();
+    let routed = ports.iter().filter(|p| peer_routing::is_routed(p)).map(|p| (p.protocol, p.target));
+    routed.collect::<BTreeSet<Target>>().into_iter().collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use peer_model::ids::NodeId;
 
     fn task(n: u128) -> TaskId {
         TaskId::from_u128(n)
@@ -158,12 +133,12 @@ mod tests {
 
     #[test]
     fn allocation_yields_no_port_when_range_is_exhausted() {
-        let mut deliveries = NodePortAllocator::new(true, 0);
+        let mut allocator = NodePortAllocator::new(true, 0);
         let count = NODE_PORT_RANGE.len() as u128;
         for n in 0..=count {
-            deliveries.allocate(task(n), WEB);
+            allocator.allocate(task(n), WEB);
         }
-        assert_eq!(deliveries.used.len() as u128, count);
-        assert!(deliveries.ports_of(task(count), &[WEB]).is_empty());
+        assert_eq!(allocator.used.len() as u128, count);
+        assert!(allocator.ports_of(task(count), &[WEB]).is_empty());
     }
 }

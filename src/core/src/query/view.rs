@@ -154,14 +154,7 @@ pub struct HealthView {
 /// The local failure detector's view of another member.
 pub use peer_membership::MemberHealth;
 
-/// The time at which a state began.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StartTime {
-    /// The time, by the wall clock.
-    pub at: WallTime,
-    /// If false, the state may have begun earlier.
-    pub is_exact: bool,
-}
+pub use crate::cluster_events::StartTime;
 
 /// Cluster-wide settings and state, as this node sees them.
 #[derive(Debug, Clone)]

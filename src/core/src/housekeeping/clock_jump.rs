@@ -12,7 +12,7 @@ const MAX_STEP_MS: u64 = 5_000;
 
 /// Compares the wall clock with the monotonic clock.
 #[derive(Debug)]
-pub(super) struct ClockJumpDetector {
+pub struct ClockJumpDetector {
     last: Now,
     stable_since: MonoTime,
 }

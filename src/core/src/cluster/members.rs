@@ -1,0 +1,233 @@
+//! The member list: the failure detector's view, combined with the removals by operators.
+
+use crate::disk;
+use crate::io::{Effect, PersistId};
+use crate::outbox::{Outbox, Writes};
+use peer_lease::Lease;
+use peer_membership::{Member, Membership};
+use peer_model::ids::NodeId;
+use peer_model::limits;
+use peer_model::node::Liveness;
+use peer_model::time::MonoTime;
+use peer_model::voter_set::VoterSet;
+use peer_model::wire::codec;
+use peer_model::wire::message::{LeaseMessage, Message};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+/// The members of the cluster, with their addresses and liveness.
+pub struct Members {
+    /// The failure detector and its member table.
+    pub detector: Membership,
+    me: NodeId,
+    addr: SocketAddr,
+    /// The write of the generation number. Gossip is held back until it is durable, so that other
+    /// nodes never see a number that a crash could reuse.
+    generation_persist: PersistId,
+    removed: BTreeSet<NodeId>,
+    /// Members that rejected this node as removed. Each of them has stored the removal record.
+    rejected_by: BTreeSet<NodeId>,
+    /// True if another node was removed since the last [`Effect::Ban`].
+    ban_due: bool,
+    /// True if the lease has not received the latest liveness changes.
+    liveness_dirty: bool,
+    /// Nodes whose liveness changed since the lease was last updated.
+    liveness_changed: BTreeSet<NodeId>,
+    /// The value of [`Membership::removal_count`] when the lease last received the full member
+    /// list.
+    synced_removal_count: Option<u64>,
+    suspicions: u64,
+    refuted: u64,
+}
+
+impl Members {
+    /// Creates the list for the local node `me`, which other members reach at `addr`.
+    pub fn new(me: NodeId, addr: SocketAddr, detector: Membership) -> Self {
+        Self {
+            detector,
+            me,
+            addr,
+            generation_persist: PersistId(0),
+            removed: BTreeSet::new(),
+            rejected_by: BTreeSet::new(),
+            ban_due: false,
+            liveness_dirty: true,
+            liveness_changed: BTreeSet::new(),
+            synced_removal_count: None,
+            suspicions: 0,
+            refuted: 0,
+        }
+    }
+
+    /// Returns this node's id.
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// Returns a member's last known address.
+    pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
+        if node == self.me { Some(self.addr) } else { self.detector.member(node).map(|m| m.addr) }
+    }
+
+    /// Returns the other members that have not been removed, sorted by id.
+    pub fn others(&self) -> impl Iterator<Item = Member> {
+        self.detector.members().filter(|m| m.node != self.me && !self.removed.contains(&m.node))
+    }
+
+    /// Returns the other members that are alive or suspect, sorted by id.
+    pub fn reachable(&self) -> impl Iterator<Item = NodeId> {
+        self.others().filter(|m| m.liveness <= Liveness::Suspect).map(|m| m.node)
+    }
+
+    /// Returns the liveness of every member that has not been removed, including this node.
+    pub fn liveness(&self) -> BTreeMap<NodeId, Liveness> {
+        let mut all: BTreeMap<NodeId, Liveness> = self.others().map(|m| (m.node, m.liveness)).collect();
+        all.insert(self.me, Liveness::Alive);
+        all
+    }
+
+    /// Returns true unless the node is down. A node whose agent was stopped gracefully counts,
+    /// because its containers keep running.
+    pub fn is_present(&self, node: NodeId) -> bool {
+        node == self.me || self.detector.member(node).is_some_and(|m| m.liveness != Liveness::Down)
+    }
+
+    /// Returns true if a majority of the voters is alive or suspect.
+    pub fn has_quorum(&self, voter_set: &VoterSet) -> bool {
+        let is_up = |node: &NodeId| {
+            let live = || self.detector.member(*node).is_some_and(|member| member.liveness <= Liveness::Suspect);
+            *node == self.me || (!self.removed.contains(node) && live())
+        };
+        voter_set.is_majority(voter_set.voters.iter().filter(|voter| is_up(voter)))
+    }
+
+    /// Returns true if too many members are live for a node to push its records to all of them.
+    pub fn is_large_cluster(&self) -> bool {
+        self.detector.live_count() > limits::MAX_DIRECT_PUSH_NODES
+    }
+
+    /// Returns how often this node has suspected another member.
+    pub fn suspicions(&self) -> u64 {
+        self.suspicions
+    }
+
+    /// Returns how often a suspected member turned out to be alive.
+    pub fn refuted(&self) -> u64 {
+        self.refuted
+    }
+
+    /// Records a liveness change that the failure detector has reported.
+    pub fn liveness_changed(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
+        self.liveness_dirty = true;
+        self.liveness_changed.insert(node);
+        self.suspicions += u64::from(to == Liveness::Suspect && from != Some(Liveness::Suspect));
+        self.refuted += u64::from(to == Liveness::Alive && from == Some(Liveness::Suspect));
+    }
+
+    /// Passes liveness changes to the lease. Sends the full member list only at first and after a
+    /// member was removed, because in a large cluster every member may change in quick succession.
+    pub fn update_lease(&mut self, lease: &mut Lease, now: MonoTime) {
+        if !std::mem::take(&mut self.liveness_dirty) {
+            return;
+        }
+        // New members are also passed incrementally. When thousands of nodes join, sending the full
+        // list for each would dominate the run time.
+        let mut changed_nodes = std::mem::take(&mut self.liveness_changed);
+        changed_nodes.append(&mut self.detector.take_added());
+        let removal_count = Some(self.detector.removal_count());
+        if std::mem::replace(&mut self.synced_removal_count, removal_count) != removal_count {
+            let live = self.liveness();
+            return lease.set_members(&live, now);
+        }
+        let with_liveness = |node: NodeId| Some((node, self.detector.member(node)?.liveness));
+        let changed: Vec<_> =
+            changed_nodes.into_iter().filter(|n| !self.removed.contains(n)).filter_map(with_liveness).collect();
+        lease.update_members(&changed, now);
+    }
+
+    /// Returns the nodes that are known to be removed from the cluster.
+    pub fn removed(&self) -> &BTreeSet<NodeId> {
+        &self.removed
+    }
+
+    /// Returns true if the node is known to be removed from the cluster.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.removed.contains(&node)
+    }
+
+    /// Marks a node, possibly this one, as removed. Returns false if it already was.
+    pub fn remove(&mut self, node: NodeId) -> bool {
+        let is_new = self.removed.insert(node);
+        if is_new && node != self.me {
+            self.detector.remove(node);
+            self.liveness_dirty = true;
+            self.ban_due = true;
+        }
+        is_new
+    }
+
+    /// Bans the removed nodes if there are new ones. The ban waits for the removal record to be
+    /// durable, because the rejected node treats a rejection as an acknowledgement of that record.
+    pub fn ban_removed(&mut self, outbox: &mut Outbox) {
+        if std::mem::take(&mut self.ban_due) {
+            outbox.push(Effect::Ban(self.removed.clone()));
+        }
+    }
+
+    /// Records a member's report that this node was removed. Returns false if the report must be
+    /// ignored because that member was removed itself.
+    ///
+    /// Members ban a removed node immediately, so this report usually arrives instead of the
+    /// removal record. Trusting one member is no extra risk, because any member could write that
+    /// record.
+    pub fn record_rejection(&mut self, by: NodeId) -> bool {
+        let is_trusted = !self.removed.contains(&by);
+        if is_trusted {
+            self.rejected_by.insert(by);
+        }
+        is_trusted
+    }
+
+    /// Returns true if the member has rejected this node as removed.
+    pub fn was_rejected_by(&self, node: NodeId) -> bool {
+        self.rejected_by.contains(&node)
+    }
+
+    /// Sends a message to a member once all earlier writes are durable. Drops it if the member's
+    /// address is unknown.
+    pub fn send(&self, to: NodeId, message: &Message, outbox: &mut Outbox) {
+        // These messages are repeated periodically, so losing one is harmless.
+        let datagram = matches!(
+            message,
+            Message::CompareHash { .. }
+                | Message::HashMatch { .. }
+                | Message::Lease(
+                    LeaseMessage::Propose { .. }
+                        | LeaseMessage::Accepted { .. }
+                        | LeaseMessage::Renew { .. }
+                        | LeaseMessage::Renewed { .. }
+                )
+        );
+        self.send_bytes(to, datagram, codec::encode(message), outbox);
+    }
+
+    /// Like [`Members::send`], for a message that is already encoded.
+    pub fn send_bytes(&self, to: NodeId, datagram: bool, bytes: Vec<u8>, outbox: &mut Outbox) {
+        if let Some(addr) = self.address(to) {
+            outbox.push(Effect::Send { to, addr, datagram, bytes });
+        }
+    }
+
+    /// Queues a message of the failure detector. It waits only while the generation number is not
+    /// durable, so that a slow disk does not make this node appear down.
+    pub fn send_gossip(&self, effect: Effect, outbox: &mut Outbox) {
+        if outbox.is_durable(self.generation_persist) { outbox.push_now(effect) } else { outbox.push(effect) }
+    }
+
+    /// Persists a new generation number, atomically with `other_writes`.
+    pub fn persist_generation(&mut self, generation: u64, other_writes: Writes, outbox: &mut Outbox) {
+        let mut writes = vec![disk::put(disk::GENERATION, &generation)];
+        writes.extend(other_writes);
+        self.generation_persist = outbox.persist(writes);
+    }
+}

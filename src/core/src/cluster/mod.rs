@@ -1,0 +1,134 @@
+//! This node's knowledge of the cluster: the records, the members and the lease.
+//!
+//! Almost every component reads this state. A function that only reads takes `&ClusterState`. A
+//! function that writes takes the parts that it needs, or documents which parts it writes.
+
+mod members;
+mod records;
+pub mod references;
+mod specs;
+
+pub use members::Members;
+pub use records::StoreExt;
+pub use specs::SpecCache;
+
+use crate::outbox::Outbox;
+use peer_lease::Lease;
+use peer_membership::HeartbeatPeers;
+use peer_model::ids::{ClusterId, NodeId};
+use peer_model::node::Liveness;
+use peer_model::record::{Key, Record, Term, Value};
+use peer_model::time::MonoTime;
+use peer_store::Store;
+
+/// The state that this node shares with the other members.
+pub struct ClusterState {
+    /// The cluster's id.
+    pub id: ClusterId,
+    /// The replicated records.
+    pub store: Store,
+    /// The parsed specs of the revisions in `store`.
+    pub specs: SpecCache,
+    /// The members and their liveness.
+    pub members: Members,
+    /// This node's part in the election of a leader.
+    pub lease: Lease,
+}
+
+impl ClusterState {
+    /// Returns this node's id.
+    pub fn me(&self) -> NodeId {
+        self.members.me()
+    }
+
+    /// Returns true if a majority of the voters is alive or suspect.
+    pub fn has_quorum(&self) -> bool {
+        self.members.has_quorum(self.lease.voter_set())
+    }
+
+    /// Returns the leader as far as this node knows. Uses its own lease grant, or else the term of
+    /// the voter set record.
+    pub fn leader(&self, now: MonoTime) -> Option<(NodeId, Term)> {
+        let recorded = || match self.store.record(&Key::VoterSet) {
+            Some(record) if record.stamp.term != Term::ZERO => Some((record.stamp.term.node, record.stamp.term)),
+            _ => None,
+        };
+        let leader = self.lease.leader(now).or_else(recorded)?;
+        if leader.0 == self.me() {
+            return self.lease.held_term(now).map(|term| (self.me(), term));
+        }
+        // A leader cannot keep its lease if it is down or there is no quorum to renew it.
+        let live = self.members.detector.member(leader.0).is_some_and(|m| m.liveness <= Liveness::Suspect);
+        (live && self.has_quorum()).then_some(leader)
+    }
+
+    /// Returns true if `node` has stored this node's writes up to `seq`. A member that rejects this
+    /// node as removed has stored the removal record. If this node wrote that record, it was its
+    /// last write, so the rejection acts as an acknowledgement.
+    pub fn is_stored_on(&self, node: NodeId, seq: u64) -> bool {
+        let removal =
+            || self.store.record(&Key::NodeSpec(self.me())).filter(|_| self.store.node_spec(self.me()).removed);
+        let is_covered = |removal: &Record| removal.stamp.author == self.me() && removal.seq <= seq;
+        let acked_by_rejection = self.members.was_rejected_by(node) && removal().is_some_and(is_covered);
+        acked_by_rejection || self.store.peer_has_writes(node, self.me(), seq)
+    }
+
+    /// Passes the voter set record to the lease.
+    pub fn learn_voter_set(&mut self, now: MonoTime) {
+        if let Some(Value::VoterSet(voter_set)) = self.store.get(&Key::VoterSet) {
+            self.lease.learn_voter_set(voter_set.clone(), now);
+        }
+    }
+
+    /// Removes another node from the members, the store's peers and the voters. Returns false if it
+    /// was already removed.
+    pub fn remove_node(&mut self, node: NodeId, outbox: &mut Outbox, now: MonoTime) -> bool {
+        if !self.members.remove(node) {
+            return false;
+        }
+        self.store.forget_peer(node);
+        self.lease.forget_voter(node, now);
+        self.inherit_voter_set(outbox, now);
+        true
+    }
+
+    /// Makes one surviving node the voter if all voters were removed, for example when the only
+    /// voter of a two-node cluster leaves. No voter remains to hand over its vote, and no node can
+    /// still hold the lease.
+    fn inherit_voter_set(&mut self, outbox: &mut Outbox, now: MonoTime) {
+        let voters = &self.lease.voter_set().voters;
+        if voters.is_empty() || !voters.iter().all(|v| self.members.is_removed(*v)) {
+            return;
+        }
+        let live = self.members.liveness();
+        let first = live.iter().find(|(_, l)| **l <= Liveness::Suspect).map(|(node, _)| *node);
+        if first == Some(self.me()) {
+            outbox.warn("all voters were removed: this node forms a new voter set");
+            self.lease.replace_removed_voters(now);
+        }
+    }
+
+    /// Updates the set of members whose lease messages serve as heartbeats, so that they need not
+    /// be probed.
+    pub fn update_heartbeat_peers(&mut self, now: MonoTime) {
+        let heartbeat_peers = self.heartbeat_peers(now);
+        self.members.detector.set_heartbeat_peers(heartbeat_peers, now);
+    }
+
+    /// Returns the members that this node exchanges lease renewals with: all other voters if it is
+    /// the leader, or the leader if it is a voter.
+    fn heartbeat_peers(&self, now: MonoTime) -> HeartbeatPeers {
+        let voters = &self.lease.voter_set().voters;
+        let Some((leader, _)) = self.leader(now) else { return HeartbeatPeers::default() };
+        if !voters.contains(&self.me()) || !voters.contains(&leader) {
+            return HeartbeatPeers::default();
+        }
+        let nodes = if leader == self.me() {
+            voters.iter().copied().filter(|voter| *voter != self.me()).collect()
+        } else {
+            vec![leader]
+        };
+        let covers_all_members = self.members.reachable().all(|node| voters.contains(&node));
+        HeartbeatPeers { nodes, interval: self.lease.renew_interval(), covers_all_members }
+    }
+}

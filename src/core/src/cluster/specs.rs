@@ -1,0 +1,58 @@
+//! Cache of parsed service specs.
+
+use crate::outbox::Outbox;
+use peer_model::ids::ServiceId;
+use peer_model::record::RevisionId;
+use peer_model::spec::{self, ServiceSpec};
+use peer_store::Store;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The parsed spec of each revision. A spec is loaded as soon as its record arrives.
+#[derive(Default)]
+pub struct SpecCache {
+    specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
+}
+
+impl SpecCache {
+    /// Returns a spec that is already loaded.
+    pub fn get(&self, id: RevisionId) -> Option<&Arc<ServiceSpec>> {
+        self.specs.get(&id)
+    }
+
+    /// Returns the parsed spec of a revision, or `None` if its record is missing or invalid. Logs a
+    /// warning if it is invalid.
+    ///
+    /// Specs are validated before they are written, so an invalid one comes from a newer version or
+    /// a malicious node. Its service is left unchanged.
+    pub fn load(
+        &mut self,
+        service: ServiceId,
+        id: RevisionId,
+        store: &Store,
+        outbox: &mut Outbox,
+    ) -> Option<Arc<ServiceSpec>> {
+        if let Some(spec) = self.specs.get(&id) {
+            return Some(spec.clone());
+        }
+        let parsed = spec::parse(&store.revision(service, id)?.spec_json);
+        match parsed {
+            Ok(spec) => {
+                let spec = Arc::new(spec);
+                self.specs.insert(id, spec.clone());
+                Some(spec)
+            }
+            Err(error) => {
+                outbox.warn(format!("cannot parse a revision of service {service}: {error}"));
+                None
+            }
+        }
+    }
+
+    /// Drops the specs whose revisions were deleted. The specs of a removed service stay until
+    /// then, because its tasks reserve resources until they have stopped.
+    pub fn prune(&mut self, store: &Store) {
+        let known: BTreeSet<RevisionId> = store.all_revisions().map(|(_, revision)| revision).collect();
+        self.specs.retain(|id, _| known.contains(id));
+    }
+}

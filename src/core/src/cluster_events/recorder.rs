@@ -1,0 +1,423 @@
+//! Event recorder: turns changes of records, membership and the lease into cluster events for
+//! operators.
+//!
+//! Each event describes how an object differs from its state in the previous event. Records written
+//! before this generation started update that state but produce no event, so a node that joins or
+//! restarts does not replay history.
+
+use super::builder::EventBuilder;
+use super::{ClusterEvent, ClusterEventKind, StartTime, change_id};
+use crate::cluster::{ClusterState, StoreExt};
+use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::node::{Availability, EngineState, Liveness, NodeDescription};
+use peer_model::object::ObjectKind;
+use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::rollout::Rollout;
+use peer_model::spec::Mode;
+use peer_model::task::{DesiredState, Slot, TaskPhase};
+use peer_model::time::Now;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Maximum number of queued events. When the queue is full, the oldest event is dropped.
+const MAX_QUEUED_EVENTS: usize = 4_096;
+
+/// The names of the attributes that carry an old and a new value.
+const AVAILABILITY: [&str; 2] = ["availability.old", "availability.new"];
+const STATE: [&str; 2] = ["state.old", "state.new"];
+const REPLICAS: [&str; 2] = ["replicas.old", "replicas.new"];
+const IMAGE: [&str; 2] = ["image.old", "image.new"];
+const UPDATE: [&str; 2] = ["updatestate.old", "updatestate.new"];
+const DESIRED: [&str; 2] = ["desiredstate.old", "desiredstate.new"];
+
+/// The last reported state of each object, and the changes that are not yet reported.
+pub struct EventRecorder {
+    /// When this generation started. Records stamped at or before this time produce no event.
+    started_at: Hlc,
+    /// Keys of the records that changed since events were last taken.
+    changed_keys: BTreeSet<Key>,
+    /// Nodes whose liveness changed since events were last taken.
+    changed_nodes: BTreeSet<NodeId>,
+    nodes: BTreeMap<NodeId, NodeSnapshot>,
+    services: BTreeMap<ServiceId, ServiceSnapshot>,
+    rollouts: BTreeMap<ServiceId, Rollout>,
+    tasks: BTreeMap<TaskId, TaskSnapshot>,
+    objects: BTreeMap<(ObjectKind, ObjectId), (String, Hlc)>,
+    /// The term of the voter set record that the previous generation persisted.
+    boot_term: Term,
+    /// True once another node has reported a leader in a term other than `boot_term`. Every later
+    /// change of leader produces an event.
+    leader_known: bool,
+    leader: Option<(NodeId, Term)>,
+    /// Since when `leader` has held the lease.
+    leader_since: StartTime,
+    voters: BTreeSet<NodeId>,
+    queue: VecDeque<ClusterEvent>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct NodeSnapshot {
+    name: String,
+    availability: Availability,
+    /// `None` until this generation has seen the node up.
+    state: Option<&'static str>,
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct ServiceSnapshot {
+    name: String,
+    current: RevisionId,
+    replicas: Option<u32>,
+    image: String,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct TaskSnapshot {
+    service: ServiceId,
+    revision: RevisionId,
+    slot: Slot,
+    node: Option<NodeId>,
+    desired: DesiredState,
+    phase: TaskPhase,
+    attempt: u32,
+}
+
+impl EventRecorder {
+    /// Creates a recorder that treats all existing records as changed.
+    pub fn new(cluster: &ClusterState, now: Now) -> Self {
+        let started_at =
+            cluster.store.record(&Key::NodeDescription(cluster.me())).map_or(Hlc(u64::MAX), |record| record.stamp.hlc);
+        Self {
+            started_at,
+            changed_keys: cluster.store.records().map(|record| record.key.clone()).collect(),
+            changed_nodes: BTreeSet::new(),
+            nodes: BTreeMap::new(),
+            services: BTreeMap::new(),
+            rollouts: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+            objects: BTreeMap::new(),
+            boot_term: cluster.store.record(&Key::VoterSet).map_or(Term::ZERO, |record| record.stamp.term),
+            leader_known: false,
+            leader: None,
+            leader_since: StartTime { at: now.wall, is_exact: false },
+            voters: cluster.lease.voter_set().voters.clone(),
+            queue: VecDeque::new(),
+        }
+    }
+
+    /// Marks a record for the next [`EventRecorder::take_events`].
+    pub fn mark_key_changed(&mut self, key: &Key) {
+        self.changed_keys.insert(key.clone());
+    }
+
+    /// Marks a node's liveness for the next [`EventRecorder::take_events`].
+    pub fn mark_node_changed(&mut self, node: NodeId) {
+        self.changed_nodes.insert(node);
+    }
+
+    /// Returns since when the last reported leader has held the lease, if its term is `term`.
+    pub fn leader_since(&self, term: Term) -> Option<StartTime> {
+        self.leader.is_some_and(|(_, leader_term)| leader_term == term).then_some(self.leader_since)
+    }
+
+    /// Returns the events since the last call, oldest first.
+    pub fn take_events(
+        &mut self,
+        cluster: &ClusterState,
+        leader: Option<(NodeId, Term)>,
+        now: Now,
+    ) -> Vec<ClusterEvent> {
+        let changed_keys = std::mem::take(&mut self.changed_keys);
+        // Key order puts nodes before services and services before tasks, so an event refers only
+        // to objects that were already reported. A rollout advances, pauses or ends because of its
+        // tasks, so those events come last.
+        let sorts_first = |key: &Key| match key {
+            Key::Rollout(id) => cluster
+                .store
+                .rollout(*id)
+                .is_some_and(|rollout| self.rollouts.get(id).is_none_or(|old| old.started != rollout.started)),
+            _ => true,
+        };
+        let (first, later): (Vec<Key>, Vec<Key>) = changed_keys.into_iter().partition(sorts_first);
+        for key in first.into_iter().chain(later) {
+            let is_new = cluster.store.record(&key).is_none_or(|record| record.stamp.hlc > self.started_at);
+            let events = match key {
+                Key::NodeDescription(id) | Key::NodeSpec(id) => self.node_events(cluster, id),
+                Key::Service(id) | Key::Revision(id, _) => self.service_events(cluster, id),
+                Key::Rollout(id) => self.rollout_events(cluster, id),
+                Key::Task(id) | Key::TaskStatus(id) => self.task_events(cluster, id),
+                Key::Object(kind, id) => self.object_events(cluster, kind, id),
+                Key::VoterSet | Key::Cluster | Key::TaskHistoryLimit => Vec::new(),
+            };
+            if is_new {
+                events.into_iter().for_each(|event| self.push(event.build(now.wall)));
+            }
+        }
+        let mut events = Vec::new();
+        for node in std::mem::take(&mut self.changed_nodes) {
+            events.append(&mut self.node_events(cluster, node));
+        }
+        events.append(&mut self.lease_events(cluster, leader, now));
+        events.into_iter().for_each(|event| self.push(event.build(now.wall)));
+        self.queue.drain(..).collect()
+    }
+
+    fn push(&mut self, event: ClusterEvent) {
+        if self.queue.len() == MAX_QUEUED_EVENTS {
+            self.queue.pop_front();
+        }
+        self.queue.push_back(event);
+    }
+
+    fn node_events(&mut self, cluster: &ClusterState, id: NodeId) -> Vec<EventBuilder> {
+        let node_spec = cluster.store.node_spec(id);
+        let description = match cluster.store.get(&Key::NodeDescription(id)) {
+            Some(Value::NodeDescription(description)) if !node_spec.removed => description,
+            _ => {
+                let removed = self.nodes.remove(&id);
+                return removed
+                    .map(|old| EventBuilder::new(ClusterEventKind::Node, "remove", id).with("name", old.name))
+                    .into_iter()
+                    .collect();
+            }
+        };
+        let state = Some(node_state(cluster, description));
+        let current = |state| NodeSnapshot {
+            name: description.hostname.clone(),
+            availability: node_spec.availability,
+            state,
+            labels: node_spec.labels.clone(),
+        };
+        // After this agent starts, existing nodes first appear as down or unknown. Their first
+        // change to a known state is not an event.
+        let known_state = |state: Option<&'static str>| state.filter(|state| !matches!(*state, "down" | "unknown"));
+        // It is also not an event that a restarted agent has not yet queried its engine.
+        let engine_unknown = description.engine == EngineState::Unknown;
+        let state = match self.nodes.get(&id).and_then(|old| old.state) {
+            Some(before) if engine_unknown && state == Some("unknown") => Some(before),
+            _ => state,
+        };
+        let Some(old) = self.nodes.get(&id).cloned() else {
+            self.nodes.insert(id, current(known_state(state)));
+            return vec![EventBuilder::new(ClusterEventKind::Node, "create", id).with("name", &description.hostname)];
+        };
+        let current = current(if old.state.is_none() { known_state(state) } else { state });
+        if current == old {
+            return Vec::new();
+        }
+        let old_state = if old.state.is_none() { current.state } else { old.state };
+        let event = EventBuilder::new(ClusterEventKind::Node, "update", id)
+            .with("name", &description.hostname)
+            .with_change(AVAILABILITY, Some(old.availability.as_str()), Some(current.availability.as_str()))
+            .with_change(STATE, old_state, current.state);
+        let is_unchanged = event.attribute_count() <= 1 && current.labels == old.labels && current.name == old.name;
+        self.nodes.insert(id, current);
+        if is_unchanged { Vec::new() } else { vec![event] }
+    }
+
+    fn service_events(&mut self, cluster: &ClusterState, id: ServiceId) -> Vec<EventBuilder> {
+        let Some(service) = cluster.store.service(id) else {
+            let removed = self.services.remove(&id);
+            self.rollouts.remove(&id);
+            return removed
+                .map(|old| EventBuilder::new(ClusterEventKind::Service, "remove", id).with("name", old.name))
+                .into_iter()
+                .collect();
+        };
+        // If the revision has not arrived yet, this function runs again when it does.
+        let Some(spec) = cluster.specs.get(service.current) else { return Vec::new() };
+        let replicas = match spec.mode {
+            Mode::Replicated(count) => Some(count),
+            Mode::ReplicatedJob { total, .. } => Some(total),
+            Mode::Global | Mode::GlobalJob => None,
+        };
+        let image = spec.task.container.image.clone();
+        let current = ServiceSnapshot { name: service.name.clone(), current: service.current, replicas, image };
+        let old = self.services.insert(id, current.clone());
+        if old.as_ref() == Some(&current) {
+            return Vec::new();
+        }
+        let action = if old.is_some() { "update" } else { "create" };
+        let event = EventBuilder::new(ClusterEventKind::Service, action, id)
+            .with("name", &current.name)
+            .with("change", change_id(current.current))
+            .with("by", hostname_or_empty(cluster, current.current.author));
+        let Some(old) = old else { return vec![event] };
+        vec![event.with_change(REPLICAS, old.replicas, current.replicas).with_change(
+            IMAGE,
+            Some(old.image),
+            Some(current.image),
+        )]
+    }
+
+    /// Returns Docker's service `update` event and the more detailed `rollout` events.
+    fn rollout_events(&mut self, cluster: &ClusterState, id: ServiceId) -> Vec<EventBuilder> {
+        let Some(rollout) = cluster.store.rollout(id) else {
+            self.rollouts.remove(&id);
+            return Vec::new();
+        };
+        let old = self.rollouts.insert(id, rollout.clone());
+        let name = cluster.store.service(id).map(|service| service.name.clone()).unwrap_or_default();
+        // Only a finished rollout has a duration.
+        let seconds = rollout.completed.map(|end| end.since(rollout.started).as_secs_f64());
+        let rollout_event = |action| {
+            EventBuilder::new(ClusterEventKind::Rollout, action, id)
+                .with("seconds", seconds.map(|seconds| format!("{seconds:.3}")).unwrap_or_default())
+                .with("name", &name)
+                .with("change", change_id(rollout.to))
+                .with("message", &rollout.message)
+                .with("total", rollout.total)
+                .with("failed", rollout.failed.len())
+        };
+        // The failure that triggers a rollback is not in the rollback's own failure set, so the
+        // change of state must count as a failure.
+        let has_new_failure =
+            old.as_ref().filter(|old| old.to == rollout.to).map_or(!rollout.failed.is_empty(), |old| {
+                let rollback_started = rollout.state.is_rollback() && !old.state.is_rollback();
+                rollback_started || old.failed.len() < rollout.failed.len()
+            });
+        let failures: Vec<EventBuilder> = has_new_failure.then(|| rollout_event("failure")).into_iter().collect();
+        match old {
+            Some(old) if old.to == rollout.to && old.state == rollout.state => failures,
+            old => {
+                let update = EventBuilder::new(ClusterEventKind::Service, "update", id)
+                    .with("name", &name)
+                    .with_change(UPDATE, old.map(|old| old.state.as_str()), Some(rollout.state.as_str()));
+                failures.into_iter().chain([update, rollout_event(rollout.state.as_str())]).collect()
+            }
+        }
+    }
+
+    fn task_events(&mut self, cluster: &ClusterState, id: TaskId) -> Vec<EventBuilder> {
+        let Some(task) = cluster.store.task(id) else {
+            let removed = self.tasks.remove(&id);
+            return removed.map(|old| task_event(cluster, "remove", id, &old)).into_iter().collect();
+        };
+        let status = cluster.store.status(id);
+        let current = TaskSnapshot {
+            service: task.service,
+            revision: task.revision,
+            slot: task.slot,
+            node: task.node,
+            desired: task.desired,
+            phase: status.map_or(TaskPhase::Pending, |status| status.phase),
+            attempt: status.map_or(0, |status| status.attempt),
+        };
+        let old = self.tasks.insert(id, current.clone());
+        if old.as_ref() == Some(&current) {
+            return Vec::new();
+        }
+        let event = task_event(cluster, if old.is_some() { "update" } else { "create" }, id, &current);
+        let mut event = event
+            .with_change(DESIRED, old.as_ref().map(|old| old.desired.as_str()), Some(current.desired.as_str()))
+            .with_change(STATE, old.as_ref().map(|old| old.phase.as_str()), Some(current.phase.as_str()))
+            .with("message", &task.message);
+        if let Some(status) = status {
+            event = event.with("error", &status.error);
+            if let Some(code) = status.exit_code.filter(|_| status.phase >= TaskPhase::Complete) {
+                event = event.with("exitCode", code);
+            }
+        }
+        vec![event]
+    }
+
+    fn object_events(&mut self, cluster: &ClusterState, kind: ObjectKind, id: ObjectId) -> Vec<EventBuilder> {
+        let Some(object) = cluster.store.object(kind, id) else {
+            let removed = self.objects.remove(&(kind, id));
+            return removed
+                .map(|(name, _)| EventBuilder::new(kind.into(), "remove", id).with("name", name))
+                .into_iter()
+                .collect();
+        };
+        let index = cluster.store.index(&Key::Object(kind, id)).unwrap_or_default();
+        let old = self.objects.insert((kind, id), (object.name.clone(), index));
+        let event_for = |action| vec![EventBuilder::new(kind.into(), action, id).with("name", &object.name)];
+        match old {
+            None => event_for("create"),
+            Some((_, before)) if before != index => event_for("update"),
+            Some(_) => Vec::new(),
+        }
+    }
+
+    fn lease_events(&mut self, cluster: &ClusterState, leader: Option<(NodeId, Term)>, now: Now) -> Vec<EventBuilder> {
+        let mut events = Vec::new();
+        let voter_set = cluster.lease.voter_set();
+        if voter_set.voters != self.voters {
+            let names: Vec<String> = voter_set.voters.iter().map(|voter| hostname_or_empty(cluster, *voter)).collect();
+            self.voters.clone_from(&voter_set.voters);
+            events.push(
+                EventBuilder::new(ClusterEventKind::Lease, "reconfigure", cluster.id)
+                    .with("voters", names.join(" "))
+                    .with("epoch", voter_set.id.epoch),
+            );
+        }
+        if leader == self.leader {
+            return events;
+        }
+        let mut is_new = true;
+        if let Some((_, term)) = leader.filter(|(node, _)| !self.leader_known && *node != cluster.me()) {
+            // The voter set record shows whether the lease was acquired after this generation
+            // started. Report nothing until that record arrives.
+            let Some(record) = cluster.store.record(&Key::VoterSet).filter(|record| record.stamp.term == term) else {
+                return events;
+            };
+            is_new = cluster.store.lease_acquired_at(term).is_some() && record.stamp.hlc > self.started_at;
+            self.leader_known = term != self.boot_term;
+        }
+        match (self.leader.take(), leader) {
+            (_, Some(_)) if !is_new => {}
+            (_, Some((node, term))) => events.push(
+                EventBuilder::new(ClusterEventKind::Lease, "acquire", node)
+                    .with("name", hostname_or_empty(cluster, node))
+                    .with("term", term.round),
+            ),
+            (Some((node, term)), None) => events.push(
+                EventBuilder::new(ClusterEventKind::Lease, "lose", node)
+                    .with("name", hostname_or_empty(cluster, node))
+                    .with("term", term.round),
+            ),
+            (None, None) => {}
+        }
+        (self.leader, self.leader_since) = (leader, StartTime { at: now.wall, is_exact: is_new });
+        events
+    }
+}
+
+fn hostname_or_empty(cluster: &ClusterState, id: NodeId) -> String {
+    cluster.store.description(id).map(|description| description.hostname.clone()).unwrap_or_default()
+}
+
+/// Returns the node's state as Docker's API names it.
+fn node_state(cluster: &ClusterState, description: &NodeDescription) -> &'static str {
+    let liveness = if description.id == cluster.me() {
+        Some(Liveness::Alive)
+    } else {
+        cluster.members.detector.member(description.id).map(|member| member.liveness)
+    };
+    match (liveness, &description.engine) {
+        (None | Some(Liveness::Down), _) => "down",
+        (Some(Liveness::Away), _) => "disconnected",
+        (Some(Liveness::Alive | Liveness::Suspect), EngineState::Ready) => "ready",
+        (Some(Liveness::Alive | Liveness::Suspect), EngineState::Unknown | EngineState::Unreachable(_)) => "unknown",
+    }
+}
+
+fn task_event(cluster: &ClusterState, action: &'static str, id: TaskId, task: &TaskSnapshot) -> EventBuilder {
+    let spec = cluster.specs.get(task.revision);
+    let service = cluster.store.service(task.service).map(|service| service.name.clone());
+    let service = service.or_else(|| spec.map(|spec| spec.name.clone())).unwrap_or_default();
+    let node = task.node.map(|node| hostname_or_empty(cluster, node)).unwrap_or_default();
+    let name = match task.slot {
+        Slot::Replica(slot) => format!("{service}.{slot}"),
+        Slot::Node(_) => format!("{service}.{node}"),
+    };
+    EventBuilder::new(ClusterEventKind::Task, action, id)
+        .with("name", name)
+        .with("com.docker.swarm.service.id", task.service)
+        .with("com.docker.swarm.service.name", service)
+        .with("com.docker.swarm.node.id", task.node.map(|node| node.to_string()).unwrap_or_default())
+        .with("node.name", node)
+        .with("image", spec.map(|spec| spec.task.container.image.clone()).unwrap_or_default())
+        .with("attempt", task.attempt)
+        .with("change", change_id(task.revision))
+}

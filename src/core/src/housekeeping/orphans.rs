@@ -1,0 +1,50 @@
+//! Cleanup of orphaned containers, which have no task record.
+//!
+//! A record can be lost when all disks that stored it are restored from snapshots. Only this node
+//! can stop such a container, and it must first be sure that the record is not merely late. It
+//! therefore waits for [`GRACE_PERIOD`], and then until it is in sync with another node while the
+//! cluster has a leader, or is itself a leader that has caught up.
+
+use crate::cluster::ClusterState;
+use crate::outbox::Outbox;
+use peer_model::ids::TaskId;
+use peer_model::time::{MonoTime, Now};
+use peer_worker::Worker;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a container may lack a record. It is long enough for anti-entropy to have fetched a
+/// record that exists.
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// The local containers that have no task record.
+#[derive(Debug, Default)]
+pub struct OrphanTracker {
+    first_seen: BTreeMap<TaskId, MonoTime>,
+    /// When this node was last known to be in sync while the cluster had a leader.
+    last_in_sync: MonoTime,
+}
+
+impl OrphanTracker {
+    /// Records that this node has the same records as another node, or is a leader that has caught
+    /// up. This counts only while the cluster has a leader.
+    pub fn mark_in_sync(&mut self, cluster: &ClusterState, now: MonoTime) {
+        if cluster.leader(now).is_some() {
+            self.last_in_sync = now;
+        }
+    }
+
+    /// Stops the containers that have lacked a record for the grace period.
+    pub fn stop_expired(&mut self, worker: &mut Worker, outbox: &mut Outbox, now: Now) {
+        let first_seen = std::mem::take(&mut self.first_seen);
+        for task in worker.orphaned_tasks() {
+            let since = first_seen.get(&task).copied().unwrap_or(now.mono);
+            if self.last_in_sync < since + GRACE_PERIOD {
+                self.first_seen.insert(task, since);
+                continue;
+            }
+            outbox.warn(format!("stopping the containers of task {task}: it has no task record"));
+            worker.remove_task(task, now);
+        }
+    }
+}

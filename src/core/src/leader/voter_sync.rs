@@ -1,0 +1,112 @@
+//! Synchronization of the leader's records with the voters.
+//!
+//! A new leader reads from a majority before it makes decisions. A majority must in turn have the
+//! leader's records before the voter set changes. Together these rules preserve every write that a
+//! majority has acknowledged.
+
+use crate::cluster::ClusterState;
+use peer_lease::Lease;
+use peer_model::ids::NodeId;
+use peer_model::time::MonoTime;
+use peer_model::voter_set::VoterSet;
+use peer_model::wire::message::VersionVector;
+use peer_store::Store;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a new leader waits before it repeats its catch-up request to a voter.
+const CATCH_UP_RETRY: Duration = Duration::from_millis(400);
+
+/// The progress of the synchronization in both directions.
+pub struct VoterSync {
+    /// Distinguishes responses to this term's catch-up request from delayed older responses.
+    nonce: u64,
+    caught_up_with: BTreeSet<NodeId>,
+    /// When to send the next catch-up request. `None` once the leader has caught up.
+    catch_up_at: Option<MonoTime>,
+
+    /// The version vector that a majority of the voters must reach before the voter set may change
+    /// again. Otherwise a write acknowledged by the old majority could end up on only a minority of
+    /// the new voters.
+    baseline: Option<VersionVector>,
+}
+
+impl VoterSync {
+    /// Starts catching up at `now`. `nonce` must be random.
+    pub fn new(nonce: u64, now: MonoTime) -> Self {
+        Self { nonce, caught_up_with: BTreeSet::new(), catch_up_at: Some(now), baseline: None }
+    }
+
+    /// Returns true once the leader has the records of a majority of the voters.
+    pub fn is_caught_up(&self) -> bool {
+        self.catch_up_at.is_none()
+    }
+
+    /// Returns when the next catch-up request is due.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.catch_up_at
+    }
+
+    /// Counts a merged response if it belongs to this term's catch-up request.
+    pub fn delta_merged(&mut self, from: NodeId, nonce: u64) {
+        if nonce == self.nonce {
+            self.caught_up_with.insert(from);
+        }
+    }
+
+    /// Requests all records from the voters. Returns true once a majority has responded in full.
+    pub fn catch_up(&mut self, me: NodeId, voter_set: &VoterSet, store: &mut Store, now: MonoTime) -> bool {
+        let Some(catch_up_at) = self.catch_up_at else { return true };
+        if voter_set.is_majority(self.caught_up_with.iter().chain([&me])) {
+            self.catch_up_at = None;
+            self.reset_baseline(store);
+            return true;
+        }
+        if catch_up_at <= now {
+            let outstanding: Vec<NodeId> = voter_set
+                .voters
+                .iter()
+                .copied()
+                .filter(|v| *v != me && !self.caught_up_with.contains(v))
+                // Repeating the request would restart a paged transfer from its first page.
+                .filter(|v| !store.is_receiving_delta_from(*v, now))
+                .collect();
+            for voter in outstanding {
+                store.request_delta(voter, self.nonce);
+            }
+            self.catch_up_at = Some(now + CATCH_UP_RETRY);
+        }
+        false
+    }
+
+    /// Makes the current records the baseline.
+    pub fn reset_baseline(&mut self, store: &Store) {
+        self.baseline = Some(store.version_vector().clone());
+    }
+
+    /// Allows changes of the voter set once a majority has reached the baseline. Returns true if a
+    /// change was waiting for this.
+    pub fn check_baseline(&mut self, store: &Store, lease: &mut Lease, now: MonoTime) -> bool {
+        let Some(baseline) = &mut self.baseline else { return false };
+        // A log whose records have all been superseded disappears from every version vector.
+        // Require the current vector instead, which covers the newer records.
+        let current = store.version_vector();
+        if baseline.keys().any(|log| !current.contains_key(log)) {
+            baseline.clone_from(current);
+        }
+        let has_baseline = |voter: &NodeId| baseline.iter().all(|(log, number)| store.peer_has(*voter, *log, *number));
+        let up_to_date: Vec<NodeId> = lease.voter_set().voters.iter().copied().filter(has_baseline).collect();
+        if !lease.voter_set().is_majority(&up_to_date) {
+            return false;
+        }
+        self.baseline = None;
+        lease.allow_changes(now)
+    }
+
+    /// Returns the voters that have not yet confirmed the baseline.
+    pub fn lagging_voters(&self, cluster: &ClusterState) -> Vec<NodeId> {
+        let Some(baseline) = &self.baseline else { return Vec::new() };
+        let is_lagging = |v: &NodeId| baseline.iter().any(|(log, number)| !cluster.store.peer_has(*v, *log, *number));
+        cluster.lease.voter_set().voters.iter().copied().filter(|v| *v != cluster.me() && is_lagging(v)).collect()
+    }
+}

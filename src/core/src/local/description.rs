@@ -1,0 +1,114 @@
+//! This node's description, which it publishes as a record.
+
+use crate::cluster::StoreExt;
+use crate::io::Boot;
+use crate::outbox::Outbox;
+use peer_model::engine::EngineInfo;
+use peer_model::node::{EngineState, NodeDescription};
+use peer_model::record::{Key, Term, Value};
+use peer_model::service::Service;
+use peer_model::time::Now;
+use peer_store::Store;
+use std::collections::BTreeMap;
+
+/// The current description of this node. A node is the only writer of its description.
+pub struct LocalDescription {
+    description: NodeDescription,
+}
+
+impl LocalDescription {
+    /// Describes a new generation, which has not yet reached its engine.
+    pub fn new(boot: &Boot, store: &Store, now: Now) -> Self {
+        let joined = store.description(boot.node).map_or(now.wall, |description| description.joined);
+        let description = NodeDescription {
+            id: boot.node,
+            hostname: boot.hostname.clone(),
+            addr: boot.addr,
+            os: String::new(),
+            arch: String::new(),
+            nano_cpus: 0,
+            memory_bytes: 0,
+            agent_version: boot.agent_version.clone(),
+            engine_version: String::new(),
+            engine_labels: BTreeMap::new(),
+            engine: EngineState::Unknown,
+            boot_id: boot.boot_id,
+            joined,
+            blocked_ports: BTreeMap::new(),
+        };
+
+        Self { description }
+    }
+
+    /// Returns the description, which may be newer than its record.
+    pub fn get(&self) -> &NodeDescription {
+        &self.description
+    }
+
+    /// Writes the description to the store if its record differs.
+    pub fn write(&self, store: &mut Store, now: Now) {
+        let key = Key::NodeDescription(self.description.id);
+        let value = Value::NodeDescription(self.description.clone());
+        if store.get(&key) != Some(&value) {
+            store.write(vec![(key, Some(value))], Term::ZERO, now);
+        }
+    }
+
+    /// Records the engine's state, and logs the start and the end of an outage.
+    pub fn set_engine_state(
+        &mut self,
+        state: EngineState,
+        info: Option<EngineInfo>,
+        store: &mut Store,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        match (&self.description.engine, &state) {
+            (EngineState::Unreachable(_), EngineState::Ready) => {
+                outbox.warn("the engine is reachable again");
+            }
+            (old, EngineState::Unreachable(reason)) if *old != state => {
+                outbox.warn(format!("the engine is unreachable: {reason}; its containers are left as they are"))
+            }
+            _ => {}
+        }
+        self.description.engine = state;
+        if let Some(info) = info {
+            self.description.engine_version = info.version;
+            self.description.os = info.os;
+            self.description.arch = info.arch;
+            self.description.nano_cpus = info.nano_cpus;
+            self.description.memory_bytes = info.memory_bytes;
+            self.description.engine_labels = info.labels;
+        }
+        self.write(store, now);
+    }
+
+    /// Records the ports that the data plane cannot open, and logs the changes.
+    pub fn set_blocked_ports(
+        &mut self,
+        ports: BTreeMap<u16, String>,
+        store: &mut Store,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        self.log_blocked_ports(&ports, store, outbox);
+        self.description.blocked_ports = ports;
+        self.write(store, now);
+    }
+
+    fn log_blocked_ports(&self, ports: &BTreeMap<u16, String>, store: &Store, outbox: &mut Outbox) {
+        let describe_published = |port: u16| {
+            let publishes = |s: &&Service| s.ports.iter().any(|p| p.published == port);
+            store.services().find(publishes).map(|service| format!("port {port} of service {}", service.name))
+        };
+        let describe = |port: u16| describe_published(port).unwrap_or_else(|| format!("port {port}"));
+        let old = &self.description.blocked_ports;
+        let blocked = ports.iter().filter(|(port, reason)| old.get(*port) != Some(*reason));
+        let blocked = blocked.map(|(port, reason)| format!("{} can't be opened here: {reason}", describe(*port)));
+        // A port that is no longer published was not opened, so it is not reported.
+        let open = old.keys().filter(|port| !ports.contains_key(*port)).filter_map(|port| describe_published(*port));
+        let open = open.map(|port| format!("{port} is open now"));
+        blocked.chain(open).for_each(|text| outbox.warn(text));
+    }
+}

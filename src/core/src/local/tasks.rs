@@ -1,0 +1,214 @@
+//! The link between the store and the worker: task records become assignments, and the worker's
+//! statuses become records.
+
+use super::node_ports::{self, NodePortAllocator, Target};
+use crate::cluster::references::Resolver;
+use crate::cluster::{SpecCache, StoreExt};
+use crate::io::Notice;
+use crate::outbox::Outbox;
+use peer_model::engine::ContainerOwner;
+use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::object::ObjectKind;
+use peer_model::record::{Key, RevisionId, Term, Value};
+use peer_model::spec::PublishMode;
+use peer_model::task::{StatusDetail, TaskPhase, TaskStatus};
+use peer_model::time::Now;
+use peer_store::Store;
+use peer_worker::{Assignment, Worker};
+use std::collections::BTreeMap;
+
+/// The tasks that are assigned to this node.
+pub struct LocalTasks {
+    /// Runs the tasks' containers.
+    pub worker: Worker,
+    /// The ports through which other nodes reach the tasks.
+    pub node_ports: NodePortAllocator,
+    cluster: ClusterId,
+    me: NodeId,
+    /// Statuses that are not yet written to the store.
+    unwritten_statuses: Vec<TaskStatus>,
+}
+
+impl LocalTasks {
+    /// Creates an empty set of tasks for the node in `owner`.
+    pub fn new(owner: ContainerOwner, worker: Worker, node_ports: NodePortAllocator) -> Self {
+        Self { worker, node_ports, cluster: owner.cluster, me: owner.node, unwritten_statuses: Vec::new() }
+    }
+
+    /// Restores the tasks from the records that earlier generations persisted.
+    pub fn restore(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        for status in store.statuses().filter(|s| s.node == self.me) {
+            self.node_ports.restore(status);
+        }
+        for task in store.tasks_on(self.me) {
+            self.assign(task.id, store, specs, outbox, now);
+        }
+        // A task that was removed while the agent was stopped may still have a container here.
+        for task in store.deleted_tasks() {
+            self.worker.remove_task(task, now);
+        }
+    }
+
+    /// Passes a task to the worker if it is assigned to this node. Otherwise removes it from the
+    /// worker.
+    pub fn assign(&mut self, id: TaskId, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        let Some(task) = store.task(id) else {
+            self.worker.remove_task(id, now);
+            return;
+        };
+        if task.node != Some(self.me) {
+            // A later leader that had not seen the assignment to this node has overridden it.
+            if self.worker.status(id).is_some() {
+                self.worker.remove_task(id, now);
+            }
+            return;
+        }
+        let revision = store.revision(task.service, task.revision);
+        let auth = revision.and_then(|r| r.registry_auth.clone());
+        let task = task.clone();
+        let spec = specs.load(task.service, task.revision, store, outbox);
+        let service_name = match (store.service(task.service), &spec) {
+            (Some(service), _) => service.name.clone(),
+            (None, Some(spec)) => spec.name.clone(),
+            (None, None) => String::new(),
+        };
+        let published = store.service(task.service).map(|s| s.ports.as_slice()).unwrap_or_default();
+        let ingress = published.iter().any(|p| p.mode == PublishMode::Ingress);
+        let stored_status = store.status(id).filter(|s| s.node == self.me).cloned();
+        // A stopping task no longer needs its secrets, configs and networks.
+        let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
+        let references = live_spec.map(|spec| Resolver::new(self.cluster, store).resolve(spec, &service_name));
+        // Withhold the spec until all referenced records have arrived, so that the task waits.
+        let spec = spec.filter(|_| references != Some(None));
+        let (files, networks) = references.flatten().unwrap_or_default();
+        self.worker.assign(Assignment { task, service_name, spec, auth, ingress, files, networks, stored_status }, now);
+    }
+
+    /// Updates the tasks of a revision after its record was written or deleted.
+    pub fn revision_changed(
+        &mut self,
+        revision: RevisionId,
+        store: &Store,
+        specs: &mut SpecCache,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        for task in store.tasks_on(self.me).filter(|task| task.revision == revision) {
+            self.assign(task.id, store, specs, outbox, now);
+        }
+    }
+
+    /// Updates the tasks that refer to an object after it was created, changed or removed.
+    pub fn object_changed(
+        &mut self,
+        kind: ObjectKind,
+        id: ObjectId,
+        store: &Store,
+        specs: &mut SpecCache,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        let resolver = Resolver::new(self.cluster, store);
+        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live()) {
+            let spec = specs.load(task.service, task.revision, store, outbox);
+            if spec.is_some_and(|spec| resolver.refers_to(&spec, kind, id)) {
+                self.assign(task.id, store, specs, outbox, now);
+            }
+        }
+    }
+
+    /// Stops and removes all containers, including those without a task record.
+    pub fn remove_all(&mut self, store: &Store, now: Now) {
+        for task in store.tasks_on(self.me) {
+            self.worker.remove_task(task.id, now);
+        }
+        self.worker.remove_all_tasks(now);
+    }
+
+    /// Queues a status from the worker for [`LocalTasks::write_statuses`].
+    pub fn queue_status(&mut self, status: TaskStatus) {
+        self.unwritten_statuses.push(status);
+    }
+
+    /// Writes a local task's status again if it was deleted or overwritten. A leader deletes a
+    /// status that it receives before the task's record. Another node may also have written a
+    /// status for a task that is not its own.
+    pub fn restore_status(&mut self, id: TaskId, store: &Store) {
+        if !is_injected(Bug::DeletedStatusNotRewritten)
+            && store.status(id).is_none_or(|status| status.node != self.me)
+            && store.task(id).is_some_and(|t| t.node == Some(self.me))
+            && let Some(status) = self.worker.status(id)
+        {
+            self.unwritten_statuses.push(status.clone());
+        }
+    }
+
+    /// Queues a running local task's status again if its recorded node ports are out of date.
+    /// Returns true if it did. `targets` are the target ports of the task's service.
+    pub fn refresh_node_ports(&mut self, task: TaskId, targets: &[Target], store: &Store) -> bool {
+        let Some(current) = self.worker.status(task).filter(|s| s.phase == TaskPhase::Running) else { return false };
+        let recorded = store.status(task).filter(|s| (s.phase, s.attempt) == (current.phase, current.attempt));
+        let is_stale = recorded.is_some_and(|recorded| recorded.detail != self.node_ports.status_detail(task, targets));
+        if is_stale {
+            self.unwritten_statuses.push(current.clone());
+        }
+        is_stale
+    }
+
+    /// Writes the queued statuses to the store and logs them. `service_of` returns the service
+    /// whose ports are routed to a task.
+    pub fn write_statuses(
+        &mut self,
+        service_of: impl Fn(TaskId) -> Option<ServiceId>,
+        store: &mut Store,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        if self.unwritten_statuses.is_empty() {
+            return;
+        }
+        // Only the latest status of each task is needed. No other node has seen the intermediate
+        // ones.
+        let latest: BTreeMap<TaskId, TaskStatus> =
+            self.unwritten_statuses.drain(..).map(|status| (status.task, status)).collect();
+        let latest: Vec<TaskStatus> =
+            latest.into_values().map(|status| self.with_node_ports(service_of(status.task), status, store)).collect();
+        let changes: Vec<_> = latest
+            .into_iter()
+            .filter(|status| store.task(status.task).is_some() && store.status(status.task) != Some(status))
+            .map(|status| (Key::TaskStatus(status.task), Some(Value::TaskStatus(status))))
+            .collect();
+        for (_, value) in &changes {
+            if let Some(Value::TaskStatus(status)) = value {
+                let before = store.status(status.task);
+                // Changes of other fields, such as node ports and timestamps, are not worth
+                // logging.
+                if before
+                    .is_some_and(|b| (b.attempt, b.phase, &b.error) == (status.attempt, status.phase, &status.error))
+                {
+                    continue;
+                }
+                let (task, phase, error) = (status.task, status.phase.as_str(), status.error.clone());
+                outbox.notice(Notice::TaskStatus { task, phase, error });
+            }
+        }
+        if !changes.is_empty() {
+            store.write(changes, Term::ZERO, now);
+        }
+    }
+
+    /// Adds the node ports to a status from the worker, and frees them if the task has ended.
+    fn with_node_ports(&mut self, service: Option<ServiceId>, mut status: TaskStatus, store: &Store) -> TaskStatus {
+        if status.phase == TaskPhase::Running {
+            let targets = service.map(|service| node_ports::targets(store, service)).unwrap_or_default();
+            status.detail = self.node_ports.status_detail(status.task, &targets);
+        } else if let StatusDetail::NodePorts(_) = status.detail {
+            status.detail = StatusDetail::Empty;
+        }
+        if status.has_ended() {
+            self.node_ports.release(status.task);
+        }
+        status
+    }
+}

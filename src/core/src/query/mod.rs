@@ -1,0 +1,399 @@
+//! Read-only queries that the API uses. Their result types are in [`view`].
+
+pub mod view;
+
+use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster_events::{self, ChangeTracker};
+use crate::outbox::Outbox;
+use crate::routing::Routes;
+use peer_model::engine::OpId;
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::node::Liveness;
+use peer_model::object::{Object, ObjectKind};
+use peer_model::record::{Key, Record, RevisionId, Term, Value};
+use peer_model::service::{Revision, Service};
+use peer_model::spec::{self, Mode, ServiceSpec};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::time::{Now, WallTime};
+use peer_model::wire::message::MemberEntry;
+use peer_worker::Worker;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use view::{
+    ClusterView, HealthView, MemberHealth, NodeView, ObjectView, PendingNote, RevisionView, ServiceView, StartTime,
+    TaskView,
+};
+
+/// A read-only view of the cluster as this node sees it, returned by [`crate::Core::query`].
+#[derive(Clone, Copy)]
+pub struct Query<'a> {
+    pub(crate) cluster: &'a ClusterState,
+    pub(crate) routes: &'a Routes,
+    pub(crate) worker: &'a Worker,
+    pub(crate) outbox: &'a Outbox,
+    pub(crate) changes: &'a ChangeTracker,
+    /// The time of the core's latest event.
+    pub(crate) now: Now,
+}
+
+/// Task counts of one service.
+#[derive(Default)]
+struct TaskCounts {
+    running: u32,
+    desired: u32,
+    /// The number of desired tasks that have not ended permanently.
+    unfinished: u32,
+    completed: BTreeSet<(RevisionId, Slot)>,
+    /// The reason why a task is still unscheduled, or an empty string.
+    unscheduled_reason: String,
+}
+
+impl TaskCounts {
+    fn completed_of(&self, run: RevisionId) -> u32 {
+        let of_run = self.completed.iter().filter(|(revision, _)| *revision == run);
+        u32::try_from(of_run.count()).unwrap_or(u32::MAX)
+    }
+}
+
+impl<'a> Query<'a> {
+    /// Returns all services whose effective revision has arrived.
+    pub fn services(&self) -> Vec<ServiceView> {
+        let mut counts: BTreeMap<ServiceId, TaskCounts> = BTreeMap::new();
+        for task in self.cluster.store.tasks() {
+            self.count_task(counts.entry(task.service).or_default(), task);
+        }
+        let view = |s: &Service| self.service_view(s, counts.get(&s.id).unwrap_or(&TaskCounts::default()));
+        self.cluster.store.services().filter_map(view).collect()
+    }
+
+    /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
+    pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
+        let mut count = TaskCounts::default();
+        for task in self.cluster.store.tasks().filter(|t| t.service == id) {
+            self.count_task(&mut count, task);
+        }
+        self.service_view(self.cluster.store.service(id)?, &count)
+    }
+
+    fn count_task(&self, counts: &mut TaskCounts, task: &Task) {
+        let status = self.cluster.store.status_of(task);
+        let live = task.desired.is_live();
+        counts.running += u32::from(live && self.is_task_running(task));
+        counts.desired += u32::from(live);
+        if live && task.node.is_none() && counts.unscheduled_reason.is_empty() {
+            counts.unscheduled_reason.clone_from(&task.message);
+        }
+        counts.unfinished += u32::from(live && !status.is_some_and(|s| s.has_ended() && s.will_not_restart()));
+        if task.desired < DesiredState::Remove && status.is_some_and(|s| s.phase == TaskPhase::Complete) {
+            counts.completed.insert((task.revision, task.slot));
+        }
+    }
+
+    /// Returns true if the task is running on a node that is not down. Swarm also counts tasks on
+    /// nodes that are down.
+    fn is_task_running(&self, task: &Task) -> bool {
+        task.node.is_some_and(|node| self.cluster.members.is_present(node))
+            && self.cluster.store.status_of(task).is_some_and(|s| s.phase == TaskPhase::Running)
+    }
+
+    /// Returns why a task's status may be stale. The status of a finished task is final, so it is
+    /// never stale.
+    fn stale_reason(&self, task: &Task) -> Option<String> {
+        let node = task.node.filter(|node| !self.cluster.members.is_present(*node))?;
+        let over = self.cluster.store.status_of(task).is_some_and(TaskStatus::has_ended);
+        (!over).then(|| format!("node {} is down", self.cluster.store.hostname(node)))
+    }
+
+    /// Builds a service's view. Returns `None` until the revision's record has arrived.
+    fn service_view(&self, service: &Service, count: &TaskCounts) -> Option<ServiceView> {
+        let effective = self.cluster.store.effective_revision(service);
+        let revision = self.cluster.store.revision(service.id, effective)?;
+        let spec = match self.cluster.specs.get(effective) {
+            Some(spec) => spec.clone(),
+            None => Arc::new(spec::parse(&revision.spec_json).ok()?),
+        };
+        let record = self.cluster.store.record(&Key::Service(service.id))?;
+        let mut rollout = self.cluster.store.rollout(service.id).filter(|r| r.to == service.current).cloned();
+        if let Some(rollout) = rollout.as_mut().filter(|r| r.state.is_active() && !count.unscheduled_reason.is_empty())
+        {
+            rollout.message = format!("{}; waiting: {}", rollout.message, count.unscheduled_reason);
+        }
+        let previous = service.previous.and_then(|p| self.cluster.store.revision(service.id, p));
+        let pending = self.pending_note(record);
+        Some(ServiceView {
+            index: record.stamp.hlc,
+            effective,
+            spec_json: revision.spec_json.clone(),
+            previous_json: previous.map(|r| r.spec_json.clone()),
+            rollout,
+            running: count.running,
+            desired: match spec.mode {
+                Mode::Replicated(replicas) => replicas,
+                Mode::ReplicatedJob { concurrent, .. } => concurrent,
+                Mode::Global => count.desired,
+                Mode::GlobalJob => count.unfinished,
+            },
+            completed: if spec.mode.is_job() { count.completed_of(effective) } else { 0 },
+            spec,
+            awaits_quorum: pending.is_some() && !self.cluster.has_quorum(),
+            pending,
+            port_conflicts: self.routes.port_conflicts_of(service.id, &self.cluster.store),
+            service: service.clone(),
+        })
+    }
+
+    /// Returns the "pending" note for a write that a majority of the voters is not known to have.
+    /// Returns `None` for writes from before this agent started, because their acknowledgements are
+    /// unknown.
+    fn pending_note(&self, record: &Record) -> Option<PendingNote> {
+        let (author, seq) = (record.stamp.author, record.seq);
+        if record.stamp.hlc.wall() < self.changes.started() {
+            return None;
+        }
+        let has_record = |node: &NodeId| *node == author || self.cluster.store.peer_has_writes(*node, author, seq);
+        let voter_set = self.cluster.lease.voter_set();
+        let stored_on: Vec<NodeId> = voter_set.voters.iter().copied().filter(has_record).collect();
+        // Acknowledgements of another node's write may simply not have arrived here yet. Report
+        // such a write only if there is no quorum.
+        let is_reportable = author == self.cluster.me() || !self.cluster.has_quorum();
+        if voter_set.is_majority(&stored_on) || !is_reportable {
+            return None;
+        }
+        let all = self.cluster.members.liveness();
+        let stored_count = all.keys().filter(|node| has_record(node)).count();
+        Some(PendingNote { stored_on: stored_count, nodes: all.len() })
+    }
+
+    /// Returns the pending operator changes while there is no quorum, each with a description such
+    /// as "secret key". Pending changes to existing services are in [`ServiceView`] instead.
+    pub fn pending_changes(&self) -> Vec<(String, PendingNote)> {
+        if self.cluster.has_quorum() {
+            return Vec::new();
+        }
+        let describe = |record: &Record| match (&record.key, &record.value) {
+            (Key::Cluster, _) => Some("the join token".to_owned()),
+            (Key::TaskHistoryLimit, _) => Some("the length of the task history".to_owned()),
+            (Key::NodeSpec(node), _) => {
+                Some(format!("availability and labels of {}", self.cluster.store.hostname(*node)))
+            }
+            (Key::Service(id), None) => {
+                // Take the name from a revision, because revisions are kept after the removal.
+                let last = self.cluster.store.revisions(*id).last().and_then(|r| self.cluster.specs.get(r.id));
+                Some(format!("removal of service {}", last.map_or_else(|| id.to_string(), |spec| spec.name.clone())))
+            }
+            (Key::Object(kind, _), Some(Value::Object(object))) => Some(format!("{} {}", kind.as_str(), object.name)),
+            (Key::Object(kind, id), None) => Some(format!("removal of {} {id}", kind.as_str())),
+            _ => None,
+        };
+        let pending = |record: &Record| Some((describe(record)?, self.pending_note(record)?));
+        self.cluster.store.records().filter_map(pending).collect()
+    }
+
+    /// Returns a service's history, oldest first. Empty if the service does not exist.
+    pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
+        let Some(service) = self.cluster.store.service(id) else { return Vec::new() };
+        let effective = self.cluster.store.effective_revision(service);
+        let (rolled_back_from, fallback) = (self.rolled_back_from(service), self.fallback(service));
+        let replaced = service.previous.filter(|_| !service.rolled_back && service.current == effective);
+        let view = |r: &Revision| RevisionView {
+            revision: r.clone(),
+            current: r.id == effective,
+            rolled_back_from: rolled_back_from == Some(r.id) && r.id != effective,
+            fallback: fallback == Some(r.id) && r.id != effective,
+            replaced: replaced == Some(r.id),
+        };
+        self.cluster.store.revisions(id).filter(|r| !service.is_revision_of_predecessor(r.id)).map(view).collect()
+    }
+
+    /// Returns the revision that a manual or automatic rollback moved away from, until the next
+    /// update.
+    fn rolled_back_from(&self, service: &Service) -> Option<RevisionId> {
+        if service.rolled_back {
+            return service.previous;
+        }
+        let rollout = self.cluster.store.rollout(service.id).filter(|r| r.to == service.current);
+        rollout.filter(|r| r.state.is_rollback()).map(|r| r.to)
+    }
+
+    /// Returns the revision that an unfinished rollout started from, if its tasks still run. Uses
+    /// the rollout's `from`, because the preceding revision may never have run.
+    fn fallback(&self, service: &Service) -> Option<RevisionId> {
+        let rollout = self.cluster.store.rollout(service.id).filter(|r| r.to == service.current)?;
+        let from = rollout.from.filter(|_| rollout.state.is_active() || rollout.state.is_paused())?;
+        let from_spec = self.cluster.specs.get(from)?;
+        let same = |task: &Task| {
+            let task_spec = self.cluster.specs.get(task.revision);
+            task.revision == from || task_spec.is_some_and(|task_spec| !from_spec.needs_replacement(task_spec))
+        };
+        let mut live_tasks = self.cluster.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
+        live_tasks.any(|task| self.is_task_running(task) && same(task)).then_some(from)
+    }
+
+    /// Returns all tasks in the cluster, including finished ones.
+    pub fn tasks(&self) -> Vec<TaskView> {
+        let effective: BTreeMap<ServiceId, RevisionId> =
+            self.cluster.store.services().map(|s| (s.id, self.cluster.store.effective_revision(s))).collect();
+        self.cluster.store.tasks().map(|task| self.task_view(task, effective.get(&task.service).copied())).collect()
+    }
+
+    fn task_view(&self, task: &Task, effective: Option<RevisionId>) -> TaskView {
+        let spec = self.cluster.specs.get(task.revision).cloned();
+        let desired_spec = effective.and_then(|id| self.cluster.specs.get(id));
+        // A job's task from an earlier run is outdated even if the spec is equal. Only the leader
+        // evaluates placement, so a task with different placement rules counts as outdated until
+        // the rollout ends.
+        let is_rolling_out = self.cluster.store.rollout(task.service).is_some_and(|r| r.state.is_active());
+        let is_same = |desired_spec: &ServiceSpec, spec: &ServiceSpec| {
+            let placement_matches = !is_rolling_out || desired_spec.task.placement == spec.task.placement;
+            !spec.mode.is_job() && !desired_spec.needs_replacement(spec) && placement_matches
+        };
+        let up_to_date = Some(task.revision) == effective
+            || matches!((desired_spec, &spec), (Some(desired_spec), Some(spec)) if is_same(desired_spec, spec));
+        let name = self.cluster.store.service(task.service).map(|s| s.name.clone());
+        TaskView {
+            index: self.cluster.store.index(&Key::Task(task.id)).unwrap_or_default(),
+            status: self.cluster.store.status_of(task).cloned(),
+            service_name: name.or_else(|| spec.as_ref().map(|s| s.name.clone())).unwrap_or_default(),
+            spec_json: self.cluster.store.revision(task.service, task.revision).map(|r| r.spec_json.clone()),
+            spec,
+            up_to_date,
+            stale_reason: self.stale_reason(task),
+            task: task.clone(),
+        }
+    }
+
+    /// Returns a service's name and the change id of its current revision.
+    pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
+        self.cluster.store.service(id).map(|service| (service.name.clone(), cluster_events::change_id(service.current)))
+    }
+
+    /// Returns the id of the change that created a task.
+    pub fn change_of_task(&self, id: TaskId) -> Option<String> {
+        self.cluster.store.task(id).map(|task| cluster_events::change_id(task.revision))
+    }
+
+    /// Returns the task that an engine operation belongs to.
+    pub fn task_of(&self, op: OpId) -> Option<TaskId> {
+        self.worker.task_of(op)
+    }
+
+    /// Returns all objects of one kind.
+    pub fn objects(&self, kind: ObjectKind) -> Vec<ObjectView> {
+        let store = &self.cluster.store;
+        let view = |object: &Object| ObjectView {
+            object: object.clone(),
+            index: store.index(&Key::Object(object.kind, object.id)).unwrap_or_default(),
+        };
+        store.objects(kind).map(view).collect()
+    }
+
+    /// Returns all nodes that have not been removed.
+    pub fn nodes(&self) -> Vec<NodeView> {
+        let live = self.cluster.members.liveness();
+        let leader = self.cluster.leader(self.now.mono).map(|(node, _)| node);
+        let last_seen: BTreeMap<NodeId, WallTime> = self
+            .cluster
+            .members
+            .detector
+            .member_health()
+            .filter_map(|member| Some((member.node, self.wall_ago(member.last_seen_ago?))))
+            .collect();
+        let view = |id: NodeId| NodeView {
+            id,
+            description: self.cluster.store.description(id).cloned(),
+            spec: self.cluster.store.node_spec(id),
+            index: self.cluster.store.index(&Key::NodeSpec(id)).unwrap_or_default(),
+            liveness: live.get(&id).copied().unwrap_or(Liveness::Down),
+            last_seen: last_seen.get(&id).copied(),
+            is_self: id == self.cluster.me(),
+            is_leader: leader == Some(id),
+            is_voter: self.cluster.lease.voter_set().voters.contains(&id),
+        };
+        self.cluster.store.nodes().into_iter().filter(|n| !self.cluster.members.is_removed(*n)).map(view).collect()
+    }
+
+    /// Returns a node, or `None` if it is unknown or removed.
+    pub fn node(&self, id: NodeId) -> Option<NodeView> {
+        self.nodes().into_iter().find(|n| n.id == id)
+    }
+
+    /// Returns the nodes that are known to be removed from the cluster.
+    pub fn removed_nodes(&self) -> &'a BTreeSet<NodeId> {
+        self.cluster.members.removed()
+    }
+
+    /// Returns statistics on failure detection and replication.
+    pub fn health(&self) -> HealthView {
+        let present = self.cluster.members.others().filter(|m| m.liveness != Liveness::Down);
+        HealthView {
+            suspicions: self.cluster.members.suspicions(),
+            refuted: self.cluster.members.refuted(),
+            local_health_multiplier: self.cluster.members.detector.local_health_multiplier(),
+            replication_lags: present.map(|m| (m.node, self.cluster.store.replication_lag(m.node))).collect(),
+        }
+    }
+
+    /// Returns the failure detector's view of all other members that have not been removed.
+    pub fn member_health(&self) -> Vec<MemberHealth> {
+        self.cluster
+            .members
+            .detector
+            .member_health()
+            .filter(|member| !self.cluster.members.is_removed(member.node))
+            .collect()
+    }
+
+    fn wall_ago(&self, ago: Duration) -> WallTime {
+        WallTime(self.now.wall.0.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    /// Returns the member table that is sent to a joining node.
+    pub fn member_table(&self) -> Vec<MemberEntry> {
+        self.cluster.members.detector.snapshot()
+    }
+
+    /// Returns true if there are other live members and all of them have stored this node's latest
+    /// description.
+    pub fn is_description_replicated(&self) -> bool {
+        let Some(description) = self.cluster.store.record(&Key::NodeDescription(self.cluster.me())) else {
+            return false;
+        };
+        let mut live = self.cluster.members.detector.members().filter(|m| m.liveness <= Liveness::Suspect).peekable();
+        live.peek().is_some() && live.all(|m| self.cluster.is_stored_on(m.node, description.seq))
+    }
+
+    /// Returns the cluster-wide settings and state.
+    pub fn cluster(&self) -> ClusterView {
+        let (created, join_secret) = match self.cluster.store.get(&Key::Cluster) {
+            Some(Value::Cluster(settings)) => (settings.created, settings.join_secret.clone()),
+            _ => (WallTime(0), String::new()),
+        };
+        let voter_set = self.cluster.lease.voter_set();
+        let leader = self.cluster.leader(self.now.mono);
+        ClusterView {
+            id: self.cluster.id,
+            node: self.cluster.me(),
+            created,
+            join_secret,
+            index: self.cluster.store.index(&Key::Cluster).unwrap_or_default(),
+            voters: voter_set.voters.iter().copied().collect(),
+            voter_set_epoch: voter_set.id.epoch,
+            leader,
+            leader_since: leader.and_then(|(_, term)| self.leader_since(term)),
+            has_quorum: self.cluster.has_quorum(),
+            task_history: self.cluster.store.task_history(),
+            records: self.cluster.store.len(),
+            disk_error: self.outbox.disk_error().map(str::to_owned),
+            rejected_records: self.cluster.store.rejected_count(),
+            local_tasks: self.cluster.store.tasks_on(self.cluster.me()).map(|t| t.id).collect(),
+        }
+    }
+
+    /// Returns when `term` began, according to the leader's first voter set record. Falls back to
+    /// when this node first saw the leader.
+    fn leader_since(&self, term: Term) -> Option<StartTime> {
+        let observed = || self.changes.leader_since(term);
+        self.cluster.store.lease_acquired_at(term).map(|at| StartTime { at, is_exact: true }).or_else(observed)
+    }
+}

@@ -1,0 +1,85 @@
+//! Pushing of new records, and their relaying in a large cluster.
+
+use crate::cluster::{ClusterState, Members};
+use crate::outbox::Outbox;
+use peer_model::ids::NodeId;
+use peer_model::limits;
+use peer_model::record::Record;
+use peer_model::time::MonoTime;
+use peer_model::wire::codec;
+use peer_model::wire::message::Message;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IteratorRandom;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long records from other nodes are batched before they are relayed.
+const RELAY_DELAY: Duration = Duration::from_millis(5);
+
+const _: () = assert!(limits::MAX_DIRECT_PUSH_NODES >= 5, "every voter must receive every push");
+
+/// Sends records to other members without waiting for anti-entropy.
+#[derive(Default)]
+pub struct Pusher {
+    /// Records from other nodes that this node will relay.
+    relay_queue: Vec<Record>,
+    /// When that batch is sent.
+    relay_at: Option<MonoTime>,
+}
+
+impl Pusher {
+    /// Returns when the queued records must be relayed.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.relay_at
+    }
+
+    /// Pushes new local records to all nodes. In a large cluster, pushes them to the voters and a
+    /// few random nodes, which relay them.
+    pub fn push(&self, records: Vec<Record>, cluster: &ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox) {
+        let live: Vec<NodeId> = cluster.members.reachable().collect();
+        let mut targets =
+            if live.len() <= limits::MAX_DIRECT_PUSH_NODES { live.into_iter().collect() } else { sample(live, rng) };
+        targets.extend(cluster.lease.voter_set().voters.iter().filter(|v| **v != cluster.me()));
+        push_to(&targets, records, &cluster.members, outbox);
+    }
+
+    /// Queues newly received records to be relayed once, in a batch. Does nothing in a small
+    /// cluster.
+    pub fn queue_relay(&mut self, records: Vec<Arc<Record>>, members: &Members, now: MonoTime) {
+        if records.is_empty() || !members.is_large_cluster() {
+            return;
+        }
+        self.relay_at.get_or_insert(now + RELAY_DELAY);
+        self.relay_queue.extend(records.into_iter().map(Arc::unwrap_or_clone));
+    }
+
+    /// Relays the queued records to a few random nodes if they are due.
+    pub fn relay(&mut self, members: &Members, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: MonoTime) {
+        if self.relay_at.take_if(|at| *at <= now).is_some() {
+            let targets = sample(members.reachable().collect(), rng);
+            push_to(&targets, std::mem::take(&mut self.relay_queue), members, outbox);
+        }
+    }
+}
+
+fn push_to(targets: &BTreeSet<NodeId>, records: Vec<Record>, members: &Members, outbox: &mut Outbox) {
+    if targets.is_empty() {
+        return;
+    }
+    let mut remaining = records.into_iter();
+    while remaining.len() > 0 {
+        let count = peer_store::records_per_message(remaining.as_slice());
+        let bytes = codec::encode(&Message::Push { records: remaining.by_ref().take(count).collect() });
+        for node in targets {
+            members.send_bytes(*node, false, bytes.clone(), outbox);
+        }
+    }
+}
+
+/// Selects ln(n) of n nodes at random, rounded up. If each node relays a new record to that many
+/// others, all but about one node receive it. Anti-entropy covers the rest.
+fn sample(nodes: Vec<NodeId>, rng: &mut ChaCha8Rng) -> BTreeSet<NodeId> {
+    let fan_out = (nodes.len().max(2) as f64).ln().ceil() as usize;
+    nodes.into_iter().sample(rng, fan_out).into_iter().collect()
+}

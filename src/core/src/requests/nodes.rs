@@ -1,0 +1,110 @@
+//! Validation of the requests that change nodes or the settings of the cluster.
+
+use super::write::{Action, ValidatedWrite};
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::{RequestError, ResourceKind};
+use peer_model::ids::NodeId;
+use peer_model::limits;
+use peer_model::node::{Availability, Liveness, NodeSpec};
+use peer_model::record::{ClusterSettings, Hlc, Key, Value};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Validates a change of a node's availability or labels.
+pub fn update(
+    id: NodeId,
+    version: Option<Hlc>,
+    availability: Option<Availability>,
+    labels: Option<BTreeMap<String, String>>,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    check_node_exists(id, cluster)?;
+    let key = Key::NodeSpec(id);
+    if version.is_some() && version != Some(cluster.store.index(&key).unwrap_or_default()) {
+        return Err(RequestError::OutOfSequence);
+    }
+    let old = cluster.store.node_spec(id);
+    let node_spec = NodeSpec {
+        availability: availability.unwrap_or(old.availability),
+        labels: labels.unwrap_or_else(|| old.labels.clone()),
+        ..old
+    };
+    Ok(ValidatedWrite::new(id, key.clone(), vec![(key, Some(Value::NodeSpec(node_spec)))]))
+}
+
+/// Validates the removal of a node.
+pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    check_node_exists(id, cluster)?;
+    if cluster.members.is_present(id) && !force {
+        return Err(RequestError::NodeNotDown { hostname: cluster.store.hostname(id) });
+    }
+    check_voter_removal(id, cluster)?;
+    let node_spec = NodeSpec { removed: true, ..cluster.store.node_spec(id) };
+    let key = Key::NodeSpec(id);
+    Ok(ValidatedWrite::new(id, key.clone(), vec![(key, Some(Value::NodeSpec(node_spec)))]))
+}
+
+/// Checks that a live majority of the voters remains if the node is removed. `--force` does not
+/// skip this check.
+///
+/// A removed node never votes again, so removing a voter without such a majority could leave
+/// the cluster permanently without a leader. This also applies to a voter that is down, because
+/// it may be the one that returns.
+///
+/// With two voters, neither can be removed: the leader is about to drop one of them and could
+/// stall at that moment. A sole voter can be removed, because another node inherits its vote.
+pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
+    let voter_set = cluster.lease.voter_set();
+    let voters = voter_set.voters.len();
+    if voters < 2 || !voter_set.voters.contains(&id) {
+        return Ok(());
+    }
+    let is_live = |n: &NodeId| cluster.members.liveness().get(n).is_some_and(|l| *l <= Liveness::Suspect);
+    let remaining: Vec<NodeId> = voter_set.voters.iter().copied().filter(|n| *n != id && is_live(n)).collect();
+    if voter_set.is_majority(&remaining) {
+        return Ok(());
+    }
+    Err(RequestError::QuorumAtRisk { alive: remaining.len(), voters })
+}
+
+fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
+    let known = cluster.store.nodes().contains(&id) && !cluster.members.is_removed(id);
+    if known { Ok(()) } else { Err(RequestError::not_found(ResourceKind::Node, id)) }
+}
+
+/// Validates a new join secret.
+pub fn rotate_token(secret: String, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    let Some(Value::Cluster(settings)) = cluster.store.get(&Key::Cluster) else {
+        return Err(RequestError::SettingsMissing);
+    };
+    let settings = ClusterSettings { join_secret: secret, ..settings.clone() };
+    Ok(ValidatedWrite::new(cluster.id, Key::Cluster, vec![(Key::Cluster, Some(Value::Cluster(settings)))]))
+}
+
+/// Validates a new length of the task history.
+pub fn set_task_history_limit(tasks: usize, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    let limit = u32::try_from(tasks).ok().filter(|_| tasks <= limits::MAX_TASK_HISTORY);
+    let limit = limit.ok_or(RequestError::TaskHistoryTooLong)?;
+    Ok(ValidatedWrite::new(
+        cluster.id,
+        Key::TaskHistoryLimit,
+        vec![(Key::TaskHistoryLimit, Some(Value::TaskHistoryLimit(limit)))],
+    ))
+}
+
+/// Checks that the quorum is lost, and selects new voters from the live nodes.
+pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    if cluster.has_quorum() {
+        return Err(RequestError::NothingToRecover);
+    }
+    let live: Vec<NodeId> =
+        cluster.members.liveness().into_iter().filter(|(_, l)| *l <= Liveness::Suspect).map(|(node, _)| node).collect();
+    // Use this node and enough other live nodes for a voter set of odd size.
+    let size = match live.len() {
+        0..=2 => 1,
+        3 | 4 => 3,
+        _ => 5,
+    };
+    let others = live.into_iter().filter(|n| *n != cluster.me()).take(size - 1);
+    let voters: BTreeSet<NodeId> = others.chain([cluster.me()]).collect();
+    Ok(ValidatedWrite::action(cluster.id, Key::VoterSet, Action::Recover(voters)))
+}

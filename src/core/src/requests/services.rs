@@ -1,0 +1,311 @@
+//! Validation of the requests that change services.
+
+use super::ports::{assign_ports, check_ports};
+use super::write::{Changes, ValidatedWrite};
+use crate::cluster::references::Resolver;
+use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
+use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
+use crate::outbox::Outbox;
+use peer_model::ids::{ClusterId, ObjectId, ServiceId};
+use peer_model::object::{Object, ObjectKind};
+use peer_model::record::{Hlc, Key, RevisionId, Value};
+use peer_model::rollout::RolloutState;
+use peer_model::service::{Revision, Service};
+use peer_model::spec::{self, ServiceSpec};
+use peer_model::time::{Now, WallTime};
+use peer_store::Store;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Turns changes of services into writes.
+pub struct ServiceValidator<'a> {
+    cluster: ClusterId,
+    /// Mutable only to draw the timestamps of new revisions.
+    store: &'a mut Store,
+    specs: &'a mut SpecCache,
+    members: &'a Members,
+    /// Receives the warnings of [`SpecCache::load`].
+    outbox: &'a mut Outbox,
+}
+
+impl<'a> ServiceValidator<'a> {
+    /// Borrows what is needed to validate one request.
+    pub fn new(cluster: &'a mut ClusterState, outbox: &'a mut Outbox) -> Self {
+        let ClusterState { id, store, specs, members, .. } = cluster;
+        Self { cluster: *id, store, specs, members, outbox }
+    }
+
+    /// Validates a new service.
+    pub fn create(
+        &mut self,
+        spec_json: String,
+        auth: Option<String>,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let (spec, warnings) = parse(&spec_json)?;
+        let id = ServiceId::from_name(self.cluster, &spec.name);
+        if self.store.service(id).is_some() {
+            return Err(RequestError::already_exists(ResourceKind::Service, &spec.name));
+        }
+        self.check_references(&spec, None)?;
+        let ports = assign_ports(id, &spec.ports, &[], self.store, self.members)?;
+        // A removed service of the same name had the same id, and its last tasks may still need its
+        // revisions. Those are recognized by their timestamps, so the new service must be newer
+        // than all of them.
+        let last = self.store.revisions(id).map(|r| r.id.hlc.wall()).max();
+        let created = last.map_or(now.wall, |last| now.wall.max(WallTime(last.0 + 1)));
+        let revision = self.new_revision(id, Now { wall: created, ..now });
+        let service = Service {
+            id,
+            name: spec.name,
+            created,
+            updated: now.wall,
+            current: revision,
+            previous: None,
+            rolled_back: false,
+            ports,
+        };
+        let record = Revision { service: id, id: revision, spec_json, registry_auth: auth, created: now.wall };
+        Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings))
+    }
+
+    /// Validates a service update. `created` is an object that is part of the same write.
+    pub fn update(
+        &mut self,
+        id: ServiceId,
+        version: Option<Hlc>,
+        spec_json: String,
+        auth: Option<String>,
+        created: Option<ObjectId>,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let mut service = self.find(id, version)?;
+        let (spec, mut warnings) = parse(&spec_json)?;
+        if spec.name != service.name {
+            let reason = format!("renaming services is not supported ({} -> {})", service.name, spec.name);
+            return Err(RequestError::invalid_field("Name", reason));
+        }
+        let effective = self.store.effective_revision(&service);
+        if let Some(current) = self.spec(id, effective)
+            && std::mem::discriminant(&current.mode) != std::mem::discriminant(&spec.mode)
+        {
+            return Err(RequestError::invalid_field("Mode", "service mode change is not allowed"));
+        }
+        self.check_references(&spec, created)?;
+        service.ports = assign_ports(id, &spec.ports, &service.ports, self.store, self.members)?;
+        service.updated = now.wall;
+        let old = self.store.revision(id, effective);
+        // Do not repeat warnings that were already reported for the previous spec.
+        let old_warnings = old.and_then(|r| spec::parse_with_warnings(&r.spec_json).ok()).map(|(_, warnings)| warnings);
+        warnings.retain(|warning| !old_warnings.iter().flatten().any(|old_warning| old_warning == warning));
+        let auth = auth.or_else(|| old.and_then(|r| r.registry_auth.clone()));
+        let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
+        let paused = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
+        // A paused update never completed, so the rollback target is the revision that ran before
+        // it.
+        let last_working = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
+        let last_working = last_working.filter(|from| self.store.revision(id, *from).is_some());
+        // Unlike in Swarm, an update that changes nothing keeps the rollback target.
+        if !paused && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
+            return Ok(ValidatedWrite::new(id, Key::Service(id), self.rewrite_with_revision(service)).warn(warnings));
+        }
+        // New credentials alone create no revision, because they affect only future pulls. Compare
+        // parsed specs, because the docker CLI re-encodes the JSON that it read.
+        let old = old.cloned();
+        if let Some(old) = old.filter(|old| !paused && effective == service.current && old.registry_auth != auth)
+            && self.spec(id, effective).as_deref() == Some(&spec)
+        {
+            let record = Revision { registry_auth: auth, ..old };
+            return Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings));
+        }
+        // Retrying a paused update with the same spec also keeps the rollback target, so a rollback
+        // skips both attempts.
+        let is_retry = self.spec(id, effective).as_deref() == Some(&spec);
+        let revision = self.new_revision(id, now);
+        service.previous = last_working.or(service.previous.filter(|_| is_retry)).or(Some(effective));
+        service.current = revision;
+        service.rolled_back = false;
+        let record = Revision { service: id, id: revision, spec_json, registry_auth: auth, created: now.wall };
+        Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings))
+    }
+
+    /// Validates a return to the revision `to`, or to the previous one.
+    pub fn roll_back(
+        &mut self,
+        id: ServiceId,
+        version: Option<Hlc>,
+        to: Option<RevisionId>,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
+        let mut service = self.find(id, version)?;
+        let effective = self.store.effective_revision(&service);
+        let target = match to {
+            Some(to) => to,
+            None => service.previous.filter(|p| *p != effective).ok_or_else(|| no_previous_spec(&service.name))?,
+        };
+        // The spec may still be cached although its record was deleted.
+        let is_available = self.store.revision(id, target).is_some() && !service.is_revision_of_predecessor(target);
+        let Some(spec) = self.spec(id, target).filter(|_| is_available) else {
+            return Err(no_previous_spec(&service.name));
+        };
+        self.check_references(&spec, None)?;
+        service.ports = assign_ports(id, &spec.ports, &service.ports, self.store, self.members)?;
+        service.previous = Some(effective);
+        service.rolled_back = true;
+        service.updated = now.wall;
+        // Two cases need a new revision. For a job, each revision is one run. And after an
+        // automatic rollback the failed revision is still `current`, so returning to it starts a
+        // rollout, with its own failure count, only under a new id.
+        let needs_new_revision = spec.mode.is_job() || target == service.current && target != effective;
+        if let Some(old) = self.store.revision(id, target).filter(|_| needs_new_revision).cloned() {
+            let revision = Revision { id: self.new_revision(id, now), created: now.wall, ..old };
+            service.current = revision.id;
+            return Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(revision, service)));
+        }
+        service.current = target;
+        Ok(ValidatedWrite::new(id, Key::Service(id), self.rewrite_with_revision(service)))
+    }
+
+    /// Validates the removal of a service.
+    pub fn remove(&self, id: ServiceId) -> Result<ValidatedWrite, RequestError> {
+        self.find(id, None)?;
+        Ok(ValidatedWrite::new(id, Key::Service(id), vec![(Key::Service(id), None)]))
+    }
+
+    /// Updates every service that uses one of the `old` objects to use `object`, which is created
+    /// in the same write.
+    pub fn switch_to_object(
+        &mut self,
+        old: &BTreeSet<ObjectId>,
+        object: &Object,
+        now: Now,
+    ) -> Result<(Changes, Vec<Warning>), RequestError> {
+        let (mut changes, mut warnings) = (Vec::new(), Vec::new());
+        let services: Vec<Service> = self.store.services().cloned().collect();
+        for service in services {
+            let effective = self.store.effective_revision(&service);
+            let Some(spec) = self.spec(service.id, effective) else { continue };
+            let Some(revision) = self.store.revision(service.id, effective) else { continue };
+            if !spec.task.container.files.iter().any(|f| f.kind == object.kind && old.contains(&f.object)) {
+                continue;
+            }
+            if spec.mode.is_job() {
+                // A new revision would run the job again.
+                let (job, name) = (&service.name, &object.name);
+                let message = format!("job {job} was not changed: update it to run it again with {name}");
+                warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
+                continue;
+            }
+            let spec_json =
+                spec::with_replaced_file_refs(&revision.spec_json, object.kind, old, (object.id, &object.name));
+            let write = self.update(service.id, None, spec_json, None, Some(object.id), now)?;
+            changes.extend(write.changes);
+            warnings.extend(write.warnings);
+        }
+        warnings.sort_by(|a, b| a.message.cmp(&b.message));
+        warnings.dedup();
+        Ok((changes, warnings))
+    }
+
+    /// Returns the names of the services that use the object or may need it to restart a task.
+    pub fn services_using(&mut self, object: &Object) -> Vec<String> {
+        let mut users = Vec::new();
+        let services: Vec<_> = self.store.services().cloned().collect();
+        for service in services {
+            let live_tasks = self.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
+            let mut revisions: BTreeSet<RevisionId> = live_tasks.map(|t| t.revision).collect();
+            revisions.extend([service.current, self.store.effective_revision(&service)]);
+            // A failing rollout would return to this revision.
+            let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current);
+            revisions.extend(rollout.filter(|r| r.state.is_active() || r.state.is_paused()).and_then(|r| r.from));
+            let specs: Vec<_> = revisions.into_iter().filter_map(|id| self.spec(service.id, id)).collect();
+            if specs.iter().any(|spec| Resolver::new(self.cluster, self.store).refers_to(spec, object.kind, object.id))
+            {
+                users.push(service.name);
+            }
+        }
+        users
+    }
+
+    /// Checks that every object in the spec exists. `created` is an object that is part of the same
+    /// write.
+    fn check_references(&self, spec: &ServiceSpec, created: Option<ObjectId>) -> Result<(), RequestError> {
+        for file in &spec.task.container.files {
+            if created != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
+                return Err(RequestError::ReferenceNotFound {
+                    kind: file.kind,
+                    name: file.name.clone(),
+                    id: file.object,
+                });
+            }
+        }
+        for network in &spec.task.container.networks {
+            if Resolver::new(self.cluster, self.store).network(network).is_none() {
+                return Err(RequestError::not_found(ObjectKind::Network, &network.target));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a write of the service together with its existing revision. If this write overrides
+    /// a concurrent removal of the service, the revision must survive too.
+    fn rewrite_with_revision(&self, service: Service) -> Changes {
+        match self.store.revision(service.id, service.current).cloned() {
+            Some(record) => revision_and_service(record, service),
+            None => vec![(Key::Service(service.id), Some(Value::Service(service)))],
+        }
+    }
+
+    fn find(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, RequestError> {
+        let service = self.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
+        if version.is_some() && version != self.store.index(&Key::Service(id)) {
+            return Err(RequestError::OutOfSequence);
+        }
+        Ok(service.clone())
+    }
+
+    fn new_revision(&mut self, service: ServiceId, now: Now) -> RevisionId {
+        // A new service does not continue the numbering of a removed service of the same name.
+        let is_own = |r: &&Revision| self.store.service(service).is_some_and(|s| !s.is_revision_of_predecessor(r.id));
+        let used_numbers: Vec<u16> = self.store.revisions(service).filter(is_own).map(|r| r.id.number()).collect();
+        let mut number = used_numbers.last().copied().unwrap_or_default().wrapping_add(1);
+        while number == 0 || used_numbers.contains(&number) {
+            number = number.wrapping_add(1);
+        }
+        RevisionId { hlc: self.store.next_timestamp_with_counter(number, now), author: self.members.me() }
+    }
+
+    fn spec(&mut self, service: ServiceId, id: RevisionId) -> Option<Arc<ServiceSpec>> {
+        self.specs.load(service, id, self.store, self.outbox)
+    }
+}
+
+fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<Warning>), RequestError> {
+    let (spec, warnings) = spec::parse_with_warnings(spec_json)?;
+    check_ports(&spec)?;
+    check_image(&spec.task.container.image)?;
+    Ok((spec, warnings))
+}
+
+/// Rejects an image whose repository name contains uppercase letters. No engine can pull it, and
+/// the error would otherwise appear only when a task starts.
+pub fn check_image(image: &str) -> Result<(), RequestError> {
+    let name = image.split('@').next().unwrap_or_default();
+    let is_host = |host: &str| host == "localhost" || host.contains(['.', ':']);
+    let path = name.split_once('/').filter(|(host, _)| is_host(host)).map_or(name, |(_, path)| path);
+    let repository = path.rsplit_once(':').map_or(path, |(repository, _)| repository);
+    if repository.chars().any(char::is_uppercase) {
+        let reason = format!("invalid reference format: repository name ({repository}) must be lowercase");
+        return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Image", reason));
+    }
+    Ok(())
+}
+
+fn no_previous_spec(name: &str) -> RequestError {
+    RequestError::NoPreviousSpec { service: name.to_owned() }
+}
+
+fn revision_and_service(revision: Revision, service: Service) -> Changes {
+    let key = Key::Revision(revision.service, revision.id);
+    vec![(key, Some(Value::Revision(revision))), (Key::Service(service.id), Some(Value::Service(service)))]
+}

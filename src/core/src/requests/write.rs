@@ -1,0 +1,111 @@
+//! The write that carries out a request, before and after it is applied to the store.
+
+use crate::io::{RequestError, RequestId, Warning, WriteReceipt};
+use peer_model::ids::NodeId;
+use peer_model::limits;
+use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::time::Now;
+use peer_model::wire::codec;
+use peer_store::Store;
+use std::collections::BTreeSet;
+
+/// Records to write (`Some`) or delete (`None`).
+pub type Changes = Vec<(Key, Option<Value>)>;
+
+/// The result of validating a request: the records to write and the contents of the reply.
+pub struct ValidatedWrite {
+    /// The id of the affected object.
+    object: String,
+    /// The key whose version is returned to the client.
+    key: Key,
+    /// The records, which are written atomically.
+    pub changes: Changes,
+    /// Warnings for the client.
+    pub warnings: Vec<Warning>,
+    /// Set if the request is carried out by other means than records.
+    pub action: Option<Action>,
+}
+
+/// An operation that a request starts on this node without writing a record.
+pub enum Action {
+    /// Forms a new voter set from these nodes.
+    Recover(BTreeSet<NodeId>),
+    /// Shuts the agent down.
+    Stop,
+}
+
+/// A write that is in the local store.
+pub struct AppliedWrite {
+    /// The request to reply to.
+    pub request: RequestId,
+    /// The reply if the write succeeds.
+    pub receipt: WriteReceipt,
+    /// The key of the affected object.
+    pub key: Key,
+    /// How the write affects that key, if at all.
+    pub kind: Option<WriteKind>,
+    /// The new current revision, if the write changes a service.
+    pub revision: Option<RevisionId>,
+}
+
+/// The effect of a write on an object.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WriteKind {
+    /// The object did not exist before.
+    Create,
+    /// The object has a new version.
+    Update,
+    /// The object no longer exists.
+    Remove,
+}
+
+impl ValidatedWrite {
+    /// Creates a write whose reply carries the id `object` and the new version of `key`.
+    pub fn new(object: impl ToString, key: Key, changes: Changes) -> Self {
+        Self { object: object.to_string(), key, changes, warnings: Vec::new(), action: None }
+    }
+
+    /// Creates a write without records.
+    pub fn action(object: impl ToString, key: Key, action: Action) -> Self {
+        Self { action: Some(action), ..Self::new(object, key, Vec::new()) }
+    }
+
+    /// Adds warnings for the client.
+    pub fn warn(self, warnings: Vec<Warning>) -> Self {
+        self.with(Vec::new(), warnings)
+    }
+
+    /// Adds further changes to the same write, and their warnings.
+    pub fn with(mut self, changes: Changes, warnings: Vec<Warning>) -> Self {
+        self.changes.extend(changes);
+        self.warnings.extend(warnings);
+        self
+    }
+
+    /// Checks that no record exceeds the size limit.
+    pub fn check_size(&self) -> Result<(), RequestError> {
+        let sizes = self.changes.iter().filter_map(|(_, value)| value.as_ref()).map(|value| codec::encode(value).len());
+        match sizes.max() {
+            Some(bytes) if bytes > limits::MAX_RECORD_BYTES => Err(RequestError::RecordTooLarge { bytes }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes the records to the store.
+    pub fn apply(self, request: RequestId, store: &mut Store, now: Now) -> AppliedWrite {
+        let Self { object, key, changes, warnings, .. } = self;
+        let kind = changes.iter().find(|(changed, _)| *changed == key).map(|(_, value)| match value {
+            None => WriteKind::Remove,
+            Some(_) if store.get(&key).is_some() => WriteKind::Update,
+            Some(_) => WriteKind::Create,
+        });
+        let revision = changes.iter().find_map(|(_, value)| match value {
+            Some(Value::Service(service)) => Some(service.current),
+            _ => None,
+        });
+        store.write(changes, Term::ZERO, now);
+
+        let index = store.record(&key).map_or(Hlc(0), |r| r.stamp.hlc);
+        AppliedWrite { request, receipt: WriteReceipt { id: object, index, warnings }, key, kind, revision }
+    }
+}

@@ -1,0 +1,145 @@
+//! Tests of published ports and node ports.
+
+use super::*;
+
+/// A node port must be in the local route table before the task is reported as running, so that
+/// other nodes never find it closed.
+#[test]
+fn node_port_is_routed_before_task_is_reported_running() {
+    let mut node = SingleNode::new_leader();
+    node.publish("web", "9000/tcp/ingress").unwrap();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    let address = "172.17.0.2".parse().ok();
+    let mut containers = Vec::<ObservedContainer>::new();
+    let is_running = |node: &SingleNode| node.core.cluster.store.statuses().any(|s| s.phase == TaskPhase::Running);
+    for _ in 0..200 {
+        for (op, operation) in std::mem::take(&mut node.ops) {
+            match operation {
+                EngineOp::Create(plan) => containers.push(ObservedContainer {
+                    name: plan.name,
+                    id: "c1".into(),
+                    task: plan.task,
+                    attempt: plan.attempt,
+                    state: ContainerState::Created,
+                    pid: None,
+                    address: None,
+                    named_resources: String::new(),
+                }),
+                EngineOp::Start { .. } => {
+                    containers[0].state = ContainerState::Running { health: Health::None };
+                    containers[0].address = address;
+                }
+                EngineOp::Probe { .. } => assert_eq!(node.core.routes.router_table().node_ports.len(), 1),
+                _ => {}
+            }
+            node.handle(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
+            node.handle(Event::Engine(EngineEvent::Observed(containers.clone())));
+        }
+        if is_running(&node) {
+            break;
+        }
+        node.advance(Duration::from_millis(100));
+    }
+    let status = node.core.cluster.store.statuses().next().expect("the task should have a status").clone();
+    let [node_port] = status.node_ports() else { panic!("{status:?}") };
+    let table = node.core.routes.router_table();
+    let to = table.node_ports.get(&(peer_model::spec::Protocol::Tcp, node_port.port));
+    assert_eq!((node_port.target, to.map(|at| at.to_string())), (5000, Some("172.17.0.2:5000".to_owned())));
+    assert!(peer_model::limits::NODE_PORT_RANGE.contains(&node_port.port));
+}
+
+/// Regression: such a port was accepted but never served.
+#[test]
+fn unsupported_port_is_rejected_but_stored_spec_still_parses() {
+    let mut node = SingleNode::new_leader();
+    let error = node.publish("m3ua", "2905/sctp/ingress").unwrap_err().to_string();
+    assert!(error.contains("sctp ports in ingress mode are not supported yet"), "{error}");
+    assert!(error.contains("mode=host"), "{error}");
+    node.publish("m3ua", "2905/sctp/host").unwrap();
+    node.publish("dns", "53/udp/ingress").unwrap();
+    let error = node.publish("ours", "7373/udp/ingress").unwrap_err().to_string();
+    assert!(error.contains("port 7373/udp can't be published"), "{error}");
+    for (port, mode) in [(61_000, "ingress"), (64_999, "host")] {
+        let error = node.publish("between", &format!("{port}/tcp/{mode}")).unwrap_err().to_string();
+        assert!(error.contains(&format!("port {port}")) && error.contains("61000-64999"), "{error}");
+    }
+    let stored = SPEC.replacen('{', r#"{"EndpointSpec": {"Ports": [{"Protocol": "sctp", "TargetPort": 53}]}, "#, 1);
+    assert!(spec::parse(&stored).is_ok(), "a spec stored by an earlier version still parses");
+}
+
+/// Both services would compete for the port on every node that runs a task.
+#[test]
+fn host_port_conflicts_with_ingress_port() {
+    let mut node = SingleNode::new_leader();
+    let first = node.publish("a", "9901/tcp/host").unwrap().id;
+    let error = node.publish("b", "9901/tcp/ingress").unwrap_err();
+    let expected = format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
+    assert!(error.code() == io::ErrorCode::PortInUse && error.to_string().contains(&expected), "{error}");
+    node.publish("c", "9901/tcp/host").expect("the scheduler resolves conflicts between host ports");
+    node.publish("d", "9902/tcp/ingress").unwrap();
+    for mode in ["host", "ingress"] {
+        let error = node.publish("e", &format!("9902/tcp/{mode}")).unwrap_err().to_string();
+        assert!(error.contains("in use by service 'd'") && error.contains("as an ingress port"), "{error}");
+    }
+    // Automatic assignment also skips ports that are used in host mode.
+    node.publish("f", "30000/tcp/host").unwrap();
+    node.publish("g", "0/tcp/ingress").unwrap();
+    let chosen =
+        node.core.query().services().into_iter().find(|s| s.service.name == "g").unwrap().service.ports[0].published;
+    assert_eq!(chosen, 30_001);
+}
+
+/// Both writes were accepted because neither node had received the other's record.
+#[test]
+fn service_with_port_conflict_gets_warning_and_stays_updatable() {
+    let mut node = SingleNode::new_leader();
+    let first: ServiceId = node.publish("a", "9901/tcp/ingress").unwrap().id.parse().unwrap();
+    node.advance(Duration::from_secs(1));
+    let later: ServiceId = node.publish("b", "9902/tcp/ingress").unwrap().id.parse().unwrap();
+    let ports = node.core.cluster.store.service(first).unwrap().ports.clone();
+    let conflicting = Service { ports: ports.clone(), ..node.core.cluster.store.service(later).unwrap().clone() };
+    let now = node.now();
+    node.core.cluster.store.write(vec![(Key::Service(later), Some(Value::Service(conflicting)))], Term::ZERO, now);
+    node.advance(Duration::ZERO);
+    let warning = "port 9901/tcp routes to service a, which published it concurrently on another node: b is unreachable on that port; give it another port, or remove a";
+    assert_eq!(node.warnings, [warning]);
+    let conflicts_of =
+        |name: &str| node.core.query().services().into_iter().find(|s| s.service.name == name).unwrap().port_conflicts;
+    assert_eq!(conflicts_of("b").into_iter().collect::<Vec<_>>(), [((spec::Protocol::Tcp, 9901), warning.to_owned())]);
+    assert!(conflicts_of("a").is_empty());
+
+    let revision = node.core.cluster.store.service(later).unwrap().current;
+    let spec = node.core.cluster.store.revision(later, revision).unwrap().spec_json.replace("9902", "9901");
+    let mut change = |spec_json: &str| {
+        node.request(Request::UpdateService { id: later, version: None, spec_json: spec_json.into(), auth: None })
+            .unwrap()
+    };
+    assert_eq!(
+        change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings,
+        [io::Warning::new(io::WarningCode::PortConflict, warning)]
+    );
+    assert!(change(&spec.replace("9901", "9903")).warnings.is_empty());
+    assert!(node.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
+}
+
+/// Regression: the error appeared only in `node inspect`.
+#[test]
+fn blocked_port_is_logged_with_its_service() {
+    let mut node = SingleNode::new_leader();
+    node.publish("web", "7373/tcp/ingress").unwrap();
+    let blocked = |ports: &[u16]| {
+        let reason = |port: &u16| (*port, "address in use".to_owned());
+        Event::Mesh(MeshEvent::PortsBlocked(ports.iter().map(reason).collect()))
+    };
+    for event in [blocked(&[7373]), blocked(&[7373, 80]), blocked(&[])] {
+        node.handle(event);
+    }
+    assert_eq!(
+        node.warnings,
+        [
+            "port 7373 of service web can't be opened here: address in use",
+            "port 80 can't be opened here: address in use",
+            "port 7373 of service web is open now",
+        ]
+    );
+}

@@ -1,0 +1,107 @@
+//! Tests of the removal of nodes.
+
+use super::*;
+
+/// Members ban a removed node immediately, so it rarely receives the removal record and must act on
+/// the rejection. Regression: its containers kept running unmanaged.
+#[test]
+fn node_rejected_as_removed_stops_containers_and_exits() {
+    let mut node = SingleNode::new_leader();
+    node.observe_orphan();
+    assert_eq!(node.ops, [], "an unknown container is left running");
+    node.handle(Event::RejectedAsRemoved { by: NodeId::from_u128(2) });
+    node.create(1);
+    assert!(matches!(&node.replies[..], [(_, Err(io::RequestError::NodeRemoved))]), "{:?}", node.replies);
+    let mut operations = Vec::new();
+    // Allow for the grace period in which connections drain.
+    for _ in 0..20 {
+        assert!(!node.stopped);
+        node.advance(Duration::from_secs(1));
+        for (op, operation) in std::mem::take(&mut node.ops) {
+            match operation {
+                EngineOp::Stop { name, .. } => operations.push(("stop", name)),
+                EngineOp::Remove { name } => operations.push(("remove", name)),
+                EngineOp::List => {}
+                other => panic!("{other:?}"),
+            }
+            node.handle(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
+        }
+        if operations.len() == 2 {
+            break;
+        }
+    }
+    assert_eq!(operations, [("stop", "web.1.x".to_owned()), ("remove", "web.1.x".to_owned())]);
+    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
+    node.advance(Duration::from_secs(1));
+    assert!(node.stopped, "{:?}", node.ops);
+}
+
+#[test]
+fn removed_node_exits_when_engine_never_responds() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::RejectedAsRemoved { by: NodeId::from_u128(2) });
+    node.advance(Duration::from_secs(1));
+    assert!(!node.stopped);
+    node.advance(REMOVAL_TIMEOUT);
+    assert!(node.stopped);
+}
+
+#[test]
+fn voter_removal_fails_with_two_voters_and_succeeds_with_one() {
+    let mut node = SingleNode::new_leader();
+    let other = NodeId::from_u128(2);
+    set_voters(&mut node, &[ME, other], 0);
+    let error = crate::requests::check_voter_removal(other, &node.core.cluster).unwrap_err().to_string();
+    assert!(error.contains("would leave only 1 of 2 voters alive"), "{error}");
+    set_voters(&mut node, &[other], 1);
+    assert!(crate::requests::check_voter_removal(other, &node.core.cluster).is_ok());
+}
+
+/// Regression (swarm, seed 893897484359, S3): another node removed this one, and the resulting
+/// rejections were counted as acknowledgements of its write.
+#[test]
+fn rejection_as_removed_does_not_acknowledge_write() {
+    let mut node = SingleNode::new_leader();
+    let labels = Some(BTreeMap::from([("a".to_owned(), "b".to_owned())]));
+    node.request(Request::UpdateNode { id: ME, version: None, availability: None, labels }).unwrap();
+    let others = [NodeId::from_u128(2), NodeId::from_u128(3)];
+    set_voters(&mut node, &[ME, others[0], others[1]], 0);
+    node.create(7);
+    for by in others {
+        node.handle(Event::RejectedAsRemoved { by });
+    }
+    assert!(node.replies.is_empty(), "{:?}", node.replies);
+    for _ in 0..3 {
+        node.advance(Duration::from_secs(1));
+    }
+    let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
+    assert!(
+        receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")),
+        "{:?}",
+        receipt.warnings
+    );
+}
+
+/// Regression (rewind, seed 31052 at 600 s, L5): the node exited before its removal was replicated,
+/// so the cluster waited for it as a failed voter.
+#[test]
+fn self_removed_node_exits_only_after_ack_or_timeout() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
+    let other = NodeId::from_u128(2);
+    let state = peer_model::wire::message::MemberState::Alive;
+    let addr = "10.0.0.2:7373".parse().unwrap();
+    let entry = peer_model::wire::message::MemberEntry { node: other, addr, generation: 1, incarnation: 0, state };
+    node.core.cluster.members.detector.handle_members(other, vec![entry], false, node.mono);
+    set_voters(&mut node, &[other], 0);
+    node.advance(Duration::ZERO);
+    node.handle(Event::Request { id: RequestId(7), request: Request::RemoveNode { id: ME, force: true } });
+    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
+    node.advance(Duration::from_millis(500));
+    assert!(!node.stopped && node.replies.is_empty(), "{:?}", node.replies);
+    for _ in 0..3 {
+        node.advance(Duration::from_secs(1));
+    }
+    assert!(node.stopped && matches!(&node.replies[..], [(RequestId(7), Ok(_))]), "{:?}", node.replies);
+}

@@ -1,0 +1,174 @@
+//! Tests of services, their revisions and the objects that they use.
+
+use super::*;
+
+/// Regression: after `service rm` and `service create` with the same name, the old revisions were
+/// listed and were valid rollback targets.
+#[test]
+fn recreated_service_has_no_history() {
+    let mut node = SingleNode::new_leader();
+    let first = node.publish("web", "9901/tcp/host").unwrap().id;
+    let service = first.parse().unwrap();
+    let before = node.core.query().revisions(service)[0].revision.id;
+    node.request(Request::RemoveService { id: service }).unwrap();
+    assert_eq!(node.publish("web", "9902/tcp/host").unwrap().id, first);
+    assert!(
+        node.core.cluster.store.revision(service, before).is_some(),
+        "the old revision is kept for tasks that are still stopping"
+    );
+    let revisions = node.core.query().revisions(service);
+    assert_eq!(revisions.len(), 1, "{revisions:?}");
+    assert!(revisions[0].current && revisions[0].revision.spec_json.contains("9902"));
+    let rollback = Request::RollbackService { id: service, version: None, to: Some(before) };
+    assert!(matches!(node.request(rollback), Err(io::RequestError::NoPreviousSpec { .. })));
+    node.advance(Duration::from_secs(10));
+    assert_eq!(node.core.query().revisions(service).len(), 1);
+}
+
+/// Regression: after two failed updates, a rollback returned to the first failed one.
+#[test]
+fn rollback_target_skips_paused_updates() {
+    let mut node = SingleNode::new_leader();
+    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let before = node.core.query().revisions(service)[0].revision.id;
+    for image in ["nginx:2", "nginx:3"] {
+        let spec_json = SPEC.replace("nginx", image);
+        node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+        let updated = node.core.cluster.store.service(service).unwrap().clone();
+        assert_eq!(updated.previous, Some(before), "{image}");
+        node.write_rollout(service, before, updated.current, RolloutState::Paused);
+    }
+}
+
+/// Regression: revision numbers changed between `service history` and `rollback --to`.
+#[test]
+fn revision_keeps_its_number_when_older_ones_are_deleted() {
+    let mut node = SingleNode::new_leader();
+    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    for n in 2..=limits::MAX_REVISIONS + 5 {
+        let spec_json = SPEC.replace("nginx", &format!("nginx:{n}"));
+        node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+    }
+    node.advance(Duration::from_secs(120));
+    let revisions = node.core.query().revisions(service);
+    assert!(revisions.len() <= limits::MAX_REVISIONS + 1, "{}", revisions.len());
+    // The first revision is kept because the tasks still run it.
+    let gap = revisions.windows(2).find(|pair| pair[1].revision.id.number() != pair[0].revision.id.number() + 1);
+    assert!(gap.is_some_and(|pair| pair[0].revision.id.number() == 1), "{revisions:?}");
+    let number_matches_image =
+        |r: &view::RevisionView| r.revision.spec_json.contains(&format!("nginx:{}\"", r.revision.id.number()));
+    assert!(revisions.iter().skip(1).all(number_matches_image), "{revisions:?}");
+}
+
+/// Regression: the failed revision is still `current`, so returning to it started no rollout and
+/// its failures were ignored.
+#[test]
+fn returning_to_automatically_rolled_back_revision_creates_new_revision() {
+    let mut node = SingleNode::new_leader();
+    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let before = node.core.query().revisions(service)[0].revision.id;
+    let spec_json = SPEC.replace("nginx", "nginx:2");
+    node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+    let failed = node.core.cluster.store.service(service).unwrap().current;
+    node.write_rollout(service, before, failed, RolloutState::RollbackCompleted);
+    node.request(Request::RollbackService { id: service, version: None, to: Some(failed) }).unwrap();
+    let current = node.core.cluster.store.service(service).unwrap().clone();
+    assert!(current.current != failed && current.rolled_back && current.previous == Some(before), "{current:?}");
+    assert!(node.core.cluster.store.revision(service, current.current).unwrap().spec_json.contains("nginx:2"));
+}
+
+#[test]
+fn image_with_uppercase_repository_is_rejected() {
+    let is_valid = |image: &str| crate::requests::check_image(image).is_ok();
+    for image in ["web", "web:V1", "localhost/web:V1", "Registry.example:5000/shop/web@sha256:AB", "shop/web"] {
+        assert!(is_valid(image), "{image}");
+    }
+    assert!(!is_valid("Web:1") && !is_valid("UPPER/case:1") && !is_valid("registry.example/Shop/web"));
+}
+
+/// A crash must not leave some services with the new object and others with the old one, or leave
+/// the new object unused.
+#[test]
+fn object_rotation_updates_all_services_atomically() {
+    let mut node = SingleNode::new_leader();
+    let object = |name: &str| format!(r#"{{"Name": "{name}"}}"#);
+    let created = node.request(Request::CreateObject {
+        kind: ObjectKind::Config,
+        spec_json: object("motd"),
+        data: b"1".to_vec(),
+    });
+    let old: ObjectId = created.unwrap().id.parse().unwrap();
+    let spec_with_config = |name: &str| {
+        format!(
+            r#"{{"Name": "{name}", "TaskTemplate": {{"ContainerSpec": {{"Image": "nginx", "Configs": [
+                {{"ConfigID": "{old}", "ConfigName": "motd", "File": {{"Name": "/motd", "UID": "7"}}}}]}}}}}}"#
+        )
+    };
+    for name in ["a", "b"] {
+        node.request(Request::CreateService { spec_json: spec_with_config(name), auth: Some("login".into()) }).unwrap();
+    }
+    node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap();
+
+    // The whole request fails if any part is invalid.
+    let rotate = |name: &str, ids: &[ObjectId]| Request::RotateObject {
+        kind: ObjectKind::Config,
+        old: ids.iter().copied().collect(),
+        spec_json: object(name),
+        data: b"2".to_vec(),
+    };
+    let missing = ObjectId::from_name(ClusterId::from_u128(7), ObjectKind::Config, "nothing");
+    assert!(matches!(node.request(rotate("motd.v2", &[old, missing])), Err(RequestError::NotFound(_))));
+    assert!(matches!(node.request(rotate("motd", &[old])), Err(RequestError::AlreadyExists(_))));
+    assert_eq!(node.core.query().objects(ObjectKind::Config).len(), 1);
+
+    node.auto_persist = false;
+    node.handle(Event::Request { id: RequestId(5), request: rotate("motd.v2", &[old]) });
+    let write_sizes: Vec<usize> = node.unfinished_writes.iter().map(|(_, keys)| keys.len()).collect();
+    assert!(
+        matches!(write_sizes[..], [n] if n >= 5),
+        "the object, two services and their revisions in one write: {write_sizes:?}"
+    );
+    node.auto_persist = true;
+    node.complete_writes();
+    let files = |name: &str| {
+        let services = node.core.query().services();
+        let view = services.iter().find(|view| view.service.name == name).unwrap();
+        view.spec.task.container.files.iter().map(|f| (f.name.clone(), f.target.clone(), f.uid)).collect::<Vec<_>>()
+    };
+    for name in ["a", "b"] {
+        assert_eq!(files(name), [("motd.v2".to_owned(), "/motd".to_owned(), 7)]);
+    }
+    assert!(files("web").is_empty());
+}
+
+#[test]
+fn new_credentials_alone_create_no_revision() {
+    let mut node = SingleNode::new_leader();
+    let spec = SPEC.replace("web", "private");
+    let create = Request::CreateService { spec_json: spec.clone(), auth: Some("old".into()) };
+    let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
+    let before = node.core.query().revisions(id);
+    // The docker CLI sends the same spec with a different JSON encoding.
+    let reencoded = spec.replace(r#"{"Name": "private","#, r#"{"Labels": null, "Name":"private","#);
+    assert_ne!(reencoded, spec);
+    let refresh = |auth: &str| Request::UpdateService {
+        id,
+        version: None,
+        spec_json: reencoded.clone(),
+        auth: Some(auth.into()),
+    };
+    node.request(refresh("new")).unwrap();
+    let after = node.core.query().revisions(id);
+    assert_eq!(after.len(), 1);
+    assert_eq!(after[0].revision.id, before[0].revision.id, "the revision is unchanged");
+    assert_eq!(after[0].revision.registry_auth.as_deref(), Some("new"));
+    // Together with any other change, new credentials do create a revision.
+    let image = Request::UpdateService {
+        id,
+        version: None,
+        spec_json: spec.replace("nginx", "nginx:2"),
+        auth: Some("newer".into()),
+    };
+    node.request(image).unwrap();
+    assert_eq!(node.core.query().revisions(id).len(), 2);
+}
