@@ -8,9 +8,9 @@ use peer_core::io::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, R
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::limits::NODE_PORT_RANGE;
 use peer_model::node::Availability;
-use peer_routing::{Reach, RouteTable};
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::{MemberEntry, MemberState};
+use peer_routing::{Reach, RouteTable};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -67,7 +67,8 @@ impl Node {
 
     /// Starts node 2 as a member that has joined through the founder.
     pub fn joined() -> Self {
-        let founder = MemberEntry { node: id(1), addr: addr(1), generation: 1, incarnation: 0, state: MemberState::Alive };
+        let founder =
+            MemberEntry { node: id(1), addr: addr(1), generation: 1, incarnation: 0, state: MemberState::Alive };
         Self::first_boot(2, Some(vec![founder]))
     }
 
@@ -165,7 +166,7 @@ fn clocks_at(mono: MonoTime) -> Now {
 
 /// Splits an input into `(tag, body)` frames. Each frame has a tag byte, a little-endian `u16`
 /// length and the body. A length beyond the end of the input is truncated.
-pub fn frames_response(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+pub fn frames(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let [tag, low, high, rest @ ..] = data else { return None };
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(rest.len());

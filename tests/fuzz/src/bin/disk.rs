@@ -3,12 +3,12 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer_fuzz::{Disk, Node, boot, frames_response};
+use peer_fuzz::{Disk, Node, boot, frames};
 use std::time::Duration;
 
 fuzz_target!(|data: &[u8]| {
     let mut disk = Disk::new();
-    for (tag, body) in frames_response(data) {
+    for (tag, body) in frames(data) {
         let (key, value) = body.split_at(usize::from(tag).min(body.len()));
         disk.insert(key.to_vec(), value.to_vec());
     }

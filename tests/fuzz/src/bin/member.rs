@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use peer_core::io::Event;
-use peer_fuzz::{Node, boot, frames_response, id};
+use peer_fuzz::{Node, boot, frames, id};
 use std::time::Duration;
 
 /// Limits the events per input. Exhausting memory through input length alone would not indicate a
@@ -13,7 +13,7 @@ const MAX_EVENTS: usize = 200;
 
 fuzz_target!(|data: &[u8]| {
     let mut node = Node::founder();
-    for (tag, body) in frames_response(data).take(MAX_EVENTS) {
+    for (tag, body) in frames(data).take(MAX_EVENTS) {
         match tag & 7 {
             0 => node.feed(Event::LinkLost { node: id(2) }),
             1 => node.wait(Duration::from_millis(body.len() as u64)),

@@ -4,14 +4,14 @@
 
 use libfuzzer_sys::fuzz_target;
 use peer_core::io::Request;
+use peer_fuzz::{Node, frames};
 use peer_model::object::ObjectKind;
-use peer_fuzz::{Node, frames_response};
 use std::time::Duration;
 
 fuzz_target!(|data: &[u8]| {
     let mut node = Node::founder();
     node.wait(Duration::from_secs(5));
-    for (tag, body) in frames_response(data).take(8) {
+    for (tag, body) in frames(data).take(8) {
         let Ok(spec_json) = String::from_utf8(body.to_vec()) else { continue };
         let service = node.core.query().services().first().map(|view| view.service.id);
         node.request(match (tag & 7, service) {

@@ -6,7 +6,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use peer_core::io::{Event, Request};
-use peer_fuzz::{Node, frames_response, id};
+use peer_fuzz::{Node, frames, id};
 use std::time::Duration;
 
 const SPEC: &str = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}, "Mode": {"Global": {}},
@@ -17,7 +17,7 @@ fuzz_target!(|data: &[u8]| {
     let mut node = Node::founder();
     node.wait(Duration::from_secs(5));
     node.request(Request::CreateService { spec_json: SPEC.to_owned(), auth: None });
-    for (tag, body) in frames_response(data).take(MAX_EVENTS) {
+    for (tag, body) in frames(data).take(MAX_EVENTS) {
         match tag & 3 {
             1 => node.wait(Duration::from_millis(body.len() as u64)),
             _ => node.feed(Event::Message { from: id(2), bytes: body.to_vec() }),
