@@ -133,7 +133,7 @@ async fn service_references_must_exist_and_block_removal() {
     let error = tools.run_failing(0, "service create --network nothing demo/greeter:1").await;
     assert!(error.contains("network nothing not found"), "{error}");
     let bridge_error = tools.run_failing(0, "service create --network bridge demo/greeter:1").await;
-    assert!(bridge_error.contains("not supported; host is"), "{bridge_error}");
+    assert!(bridge_error.contains("the host network is supported"), "{bridge_error}");
     // A secret is in use while a paused rollout can still roll back to it.
     tools.run(0, "secret create x x").await;
     tools.run(0, "service create -q --update-monitor 50ms --name web --secret x demo/greeter:1").await;

@@ -142,7 +142,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
 }
 
 const NO_CHANGES: &str = "\
-    warning: services.worker.build: not supported, nothing is built: the nodes run services.worker.image as the registry has it\n\
+    warning: services.worker.build: not supported: nothing is built, and the nodes pull services.worker.image from the registry\n\
     no changes\n";
 
 const STACK: &str = r"

@@ -118,7 +118,7 @@ fn fake_response(path: &str) -> Value {
             "Spec": {"Role": "manager", "Availability": if n == 2 { "drain" } else { "active" }, "Labels": {}},
             "Description": {"Hostname": format!("node{n}"), "Engine": {"EngineVersion": "28.0.1"}},
             "Status": {"State": state, "Addr": format!("10.0.0.{n}"),
-                "Message": if state == "down" { "down: doesn't answer" } else { "" }},
+                "Message": if state == "down" { "down: not responding" } else { "" }},
             "ManagerStatus": {"Leader": leader, "Reachability": "reachable", "Addr": format!("10.0.0.{n}:7373")},
             "PeerStatus": {"Liveness": if state == "down" { "down" } else { "alive" }, "Voter": true, "Self": n == 1},
         })
@@ -152,6 +152,8 @@ fn fake_response(path: &str) -> Value {
         _ if path.starts_with("/nodes") => {
             json!([node(1, "ready", true), node(2, "ready", false), node(3, "down", false)])
         }
+        _ if path.starts_with("/services/api") => fake_response("/services")[0].take(),
+        _ if path.starts_with("/services/web") => fake_response("/services")[1].take(),
         _ if path.starts_with("/services") => json!([
             service(
                 "api",
