@@ -5,6 +5,7 @@
 //! progress. It can also roll back a whole deploy.
 
 mod apply;
+#[path = "../../../compose/src/load.rs"]
 pub mod compose;
 mod diff;
 mod error_paths;
