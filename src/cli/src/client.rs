@@ -166,7 +166,7 @@ pub fn no_such(noun: &str, name: &str) -> CliError {
 }
 
 /// Result of an API request.
-pub type ApiResult<T = Value> = Result<T, ApiError>;
+pub type ApiResult<T> = Result<T, ApiError>;
 
 impl Client {
     /// Creates a client for the agent on the given unix socket.
@@ -245,34 +245,9 @@ impl Client {
         parse_response(&self.send(Method::DELETE, path, None, None, TIMEOUT).await?)
     }
 
-    /// Sends a GET request and parses the response as JSON.
-    pub async fn get(&self, path: &str) -> ApiResult {
-        parse_json(&self.get_text(path).await?)
-    }
-
     /// Sends a GET request and returns the response body unparsed.
     pub async fn get_text(&self, path: &str) -> ApiResult<String> {
         self.send(Method::GET, path, None, None, TIMEOUT).await
-    }
-
-    /// Like [`Self::get`], with a custom timeout and an optional `X-Registry-Auth` header.
-    pub async fn get_with_timeout(&self, path: &str, auth: Option<&str>, timeout: Duration) -> ApiResult {
-        parse_json(&self.send(Method::GET, path, None, auth, timeout).await?)
-    }
-
-    /// Sends a POST request and parses the response as JSON.
-    pub async fn post(&self, path: &str, body: Option<&Value>) -> ApiResult {
-        self.post_with_auth(path, body, None).await
-    }
-
-    /// Like [`Self::post`], with `auth` as the `X-Registry-Auth` header.
-    pub async fn post_with_auth(&self, path: &str, body: Option<&Value>, auth: Option<&str>) -> ApiResult {
-        parse_json(&self.send(Method::POST, path, body, auth, TIMEOUT).await?)
-    }
-
-    /// Sends a DELETE request and parses the response as JSON.
-    pub async fn delete(&self, path: &str) -> ApiResult {
-        parse_json(&self.send(Method::DELETE, path, None, None, TIMEOUT).await?)
     }
 
     async fn send(
@@ -436,13 +411,6 @@ pub(crate) fn parse_response<T: DeserializeOwned>(text: &str) -> ApiResult<T> {
     serde_json::from_str(text).map_err(|error| ApiError::InvalidResponse(error.to_string()))
 }
 
-fn parse_json(text: &str) -> ApiResult {
-    if text.trim().is_empty() {
-        return Ok(Value::Null);
-    }
-    serde_json::from_str(text).map_err(|error| ApiError::InvalidResponse(error.to_string()))
-}
-
 fn timeout_error(timeout: Duration) -> ApiError {
     let error = CliError::new(format!("the agent did not respond within {} s", timeout.as_secs()))
         .hint("check its log: journalctl -u peer");
@@ -579,23 +547,23 @@ mod tests {
     async fn connect_failure_reports_cause_and_hint() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("none.sock");
-        let error = CliError::from(Client::new(&socket).get("/nodes").await.unwrap_err());
+        let error = CliError::from(Client::new(&socket).get_as::<Value>("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("no agent found"), "{error}");
         let hint = error.hint_text().unwrap();
         assert!(hint.contains("peer start") && hint.contains("--host (-H) or PEER_HOST"), "{hint}");
         let spec = HostSpec { host: socket.display().to_string(), source: "PEER_HOST", tls: TlsFiles::default() };
-        let error = CliError::from(Client::for_host(Some(&spec)).unwrap().get("/nodes").await.unwrap_err());
+        let error = CliError::from(Client::for_host(Some(&spec)).unwrap().get_as::<Value>("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("PEER_HOST unix:///"), "{error}");
         // A stale socket without a listener.
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-        let error = CliError::from(Client::new(&socket).get("/nodes").await.unwrap_err());
+        let error = CliError::from(Client::new(&socket).get_as::<Value>("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("no agent is listening on"), "{error}");
         // Paths that are not sockets.
         for path in [dir.path().to_owned(), dir.path().join("file")] {
             if path != dir.path() {
                 std::fs::write(&path, "").unwrap();
             }
-            let error = CliError::from(Client::new(&path).get("/nodes").await.unwrap_err());
+            let error = CliError::from(Client::new(&path).get_as::<Value>("/nodes").await.unwrap_err());
             assert_eq!(error.message(), format!("{} is not a socket", path.display()));
             assert!(error.hint_text().unwrap().contains("unix:///run/peer/peer.sock"));
         }
@@ -639,12 +607,12 @@ mod tests {
             _ => (200, json!({ "path": request.path, "body": request.body })),
         });
         let client = agent.client();
-        let error = client.get("/services/web").await.unwrap_err();
+        let error = client.get_as::<Value>("/services/web").await.unwrap_err();
         assert!(error.is_not_found());
         let error = CliError::from(error);
         assert_eq!(error.message(), "no such service: web");
         assert_eq!(error.hint_text(), Some("list them with: peer service ls"));
-        let response = client.post("/x?a=1", Some(&json!({ "k": "v" }))).await.unwrap();
+        let response = client.post_as::<Value>("/x?a=1", &json!({ "k": "v" })).await.unwrap();
         assert_eq!(response, json!({ "path": "/x?a=1", "body": { "k": "v" } }));
     }
 }

@@ -6,10 +6,10 @@ use super::client::{ApiError, ApiResult, Client, with_query};
 use super::console::Console;
 use super::error::CliError;
 use super::list::encode_filters;
-use super::units::Nanos;
 use super::{node, progress};
 use clap::Args;
 use peer_api_types::{Availability, ClusterStatus, ErrorCode, Task, UpdateResponse};
+use peer_model::units::Nanos;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
 //! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
 //! treats as equivalent do not differ.
 
-use super::stack::DEPLOY_STAMP_LABEL;
 use peer_api_types::{ResolutionMode, ServiceSpec, omit_empty};
+use peer_compose::DEPLOY_STAMP_LABEL;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 

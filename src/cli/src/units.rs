@@ -3,9 +3,8 @@
 //! Durations, sizes and CPU counts are in [`peer_model::units`].
 
 use jiff::Timestamp;
+use peer_model::units::Nanos;
 use std::time::Duration;
-
-pub use peer_model::units::{Bytes, NanoCpus, Nanos, format_size, parse_bool};
 
 /// The value of a `--since` or `--until` flag is not a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

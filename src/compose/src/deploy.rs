@@ -1,12 +1,15 @@
 //! Conversion of a service's `deploy` section and the equivalent legacy keys (`scale`, `restart`,
 //! `mem_limit` and others).
 
-use super::LoadReport;
-use super::field::Field;
-use crate::error::CliError;
-use crate::json::{Object, child_object, put};
-use crate::units::{Bytes, NanoCpus, Nanos};
-use serde_json::{Value, json};
+use crate::context::LoadReport;
+use crate::error::{ComposeError, KeyError};
+use crate::field::Field;
+use peer_api_types::{
+    FailureAction, GenericResource, Limit, ModeKind, Placement, PlacementPreference, ReplicatedJob, ResolutionMode,
+    ResourceRequirements, Resources, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, UpdateConfig,
+    UpdateOrder, omit_empty,
+};
+use serde_json::{Map, Number, Value};
 
 const KNOWN_KEYS: [&str; 9] = [
     "mode",
@@ -22,195 +25,167 @@ const KNOWN_KEYS: [&str; 9] = [
 
 /// Writes the mode, resources, placement, endpoint mode and the restart, update and rollback
 /// policies to `spec`.
-pub fn convert_deploy(service: &Field<'_>, spec: &mut Object, report: &mut LoadReport) -> Result<(), CliError> {
-    let empty = Value::Object(Object::new());
+pub fn convert_deploy(
+    service: &Field<'_>,
+    spec: &mut ServiceSpec,
+    report: &mut LoadReport,
+) -> Result<(), ComposeError> {
+    let empty = Value::Object(Map::new());
     let deploy = service.get("deploy").unwrap_or(Field::new(format!("{}.deploy", service.path), &empty));
     deploy.check_keys(&KNOWN_KEYS, &[], report)?;
-    convert_mode(service, &deploy, spec)?;
-    let task = child_object(spec, "TaskTemplate");
-    convert_resources(service, &deploy, task, report)?;
-    convert_restart_policy(service, &deploy, task, report)?;
-    convert_placement(&deploy, task, report)?;
-    put(task, "ForceUpdate", 0);
-    for (key, name) in [("update_config", "UpdateConfig"), ("rollback_config", "RollbackConfig")] {
-        if let Some(config) = deploy.get(key) {
-            put(spec, name, update_config(&config, report)?);
+    spec.mode = Some(mode(service, &deploy)?);
+    let task = spec.task_mut();
+    task.resources = resources(service, &deploy, report)?;
+    task.restart_policy = match deploy.get("restart_policy") {
+        Some(policy) => Some(restart_policy(&policy, report)?),
+        None => service.optional("restart", legacy_restart_policy)?,
+    };
+    task.placement = Some(deploy.optional("placement", |field| placement(field, report))?.unwrap_or_default());
+    task.force_update = Some(0);
+    spec.update_config = deploy.optional("update_config", |config| update_config(config, report))?;
+    spec.rollback_config = deploy.optional("rollback_config", |config| update_config(config, report))?;
+    let endpoint_mode = deploy.optional("endpoint_mode", Field::keyword)?.unwrap_or(ResolutionMode::Vip);
+    spec.endpoint_spec.get_or_insert_default().mode = Some(endpoint_mode);
+    Ok(())
+}
+
+fn mode(service: &Field<'_>, deploy: &Field<'_>) -> Result<ServiceMode, ComposeError> {
+    let replicas = deploy.get("replicas").or_else(|| service.get("scale")).map(|field| field.number()).transpose()?;
+    let count = Some(replicas.unwrap_or(1));
+    let mut mode = ServiceMode::default();
+    match deploy.optional("mode", Field::keyword)?.unwrap_or(ModeKind::Replicated) {
+        ModeKind::Replicated => mode.replicated.get_or_insert_default().replicas = count,
+        ModeKind::ReplicatedJob => {
+            let job = ReplicatedJob { max_concurrent: count, total_completions: count, ..ReplicatedJob::default() };
+            mode.replicated_job = Some(job);
         }
+        kind @ (ModeKind::Global | ModeKind::GlobalJob) if replicas.is_some() => {
+            return Err(deploy.error(KeyError::ReplicasWithMode(kind)));
+        }
+        ModeKind::Global => mode.global = Some(Default::default()),
+        ModeKind::GlobalJob => mode.global_job = Some(Default::default()),
+        ModeKind::Other(name) => return Err(deploy.error(KeyError::UnknownMode(name))),
     }
-    let endpoint = deploy.get("endpoint_mode").map(|mode| mode.text()).transpose()?;
-    put(child_object(spec, "EndpointSpec"), "Mode", endpoint.unwrap_or_else(|| "vip".to_owned()));
-    Ok(())
+    Ok(mode)
 }
 
-fn convert_mode(service: &Field<'_>, deploy: &Field<'_>, spec: &mut Object) -> Result<(), CliError> {
-    let replicas = match deploy.get("replicas").or_else(|| service.get("scale")) {
-        Some(replicas) => Some(replicas.number()?),
-        None => None,
-    };
-    let mode = deploy.get("mode").map(|mode| mode.text()).transpose()?;
-    let mode = match mode.as_deref().unwrap_or("replicated") {
-        "replicated" => json!({ "Replicated": { "Replicas": replicas.unwrap_or(1) } }),
-        "replicated-job" => {
-            let number = replicas.unwrap_or(1);
-            json!({ "ReplicatedJob": { "MaxConcurrent": number, "TotalCompletions": number } })
-        }
-        name @ ("global" | "global-job") if replicas.is_some() => {
-            return Err(deploy.error(format!("replicas cannot be used with mode {name}")));
-        }
-        "global" => json!({ "Global": {} }),
-        "global-job" => json!({ "GlobalJob": {} }),
-        other => {
-            return Err(deploy
-                .error(format!("unknown mode {other:?}: expected replicated, global, replicated-job or global-job")));
-        }
-    };
-    put(spec, "Mode", mode);
-    Ok(())
-}
-
-fn convert_resources(
-    service: &Field<'_>,
-    deploy: &Field<'_>,
-    task: &mut Object,
+/// Converts `deploy.resources`. A value in it overrides the service's equivalent legacy key.
+fn resources<'a>(
+    service: &Field<'a>,
+    deploy: &Field<'a>,
     report: &mut LoadReport,
-) -> Result<(), CliError> {
+) -> Result<Option<ResourceRequirements>, ComposeError> {
     let section = deploy.get("resources");
     if let Some(section) = &section {
         section.check_keys(&["limits", "reservations"], &[], report)?;
     }
-    for (key, name, legacy_keys) in [
-        ("limits", "Limits", [("cpus", "cpus"), ("memory", "mem_limit"), ("pids", "pids_limit")].as_slice()),
-        ("reservations", "Reservations", &[("memory", "mem_reservation"), ("cpus", "")]),
-    ] {
-        let values = section.as_ref().and_then(|section| section.get(key));
-        if let Some(values) = &values {
-            let extra_keys: &[&str] = if key == "limits" { &[] } else { &["devices", "generic_resources"] };
-            values.check_keys(&[&["cpus", "memory", "pids"], extra_keys].concat(), &[], report)?;
-        }
-        if let Some(list) = values.as_ref().and_then(|values| values.get("generic_resources")) {
-            put(
-                child_object(child_object(task, "Resources"), name),
-                "GenericResources",
-                generic_resources(&list, report)?,
-            );
-        }
-        for (resource_key, legacy_key) in legacy_keys {
-            let Some(value) =
-                values.as_ref().and_then(|values| values.get(resource_key)).or_else(|| service.get(legacy_key))
-            else {
-                continue;
-            };
-            let target = child_object(child_object(task, "Resources"), name);
-            match *resource_key {
-                "cpus" => put(target, "NanoCPUs", value.parsed::<NanoCpus>()?.0),
-                "memory" => put(target, "MemoryBytes", value.parsed::<Bytes>()?.0),
-                _ => put(target, "Pids", value.number()?),
-            }
-        }
+    let get = |parent: &Option<Field<'a>>, key: &str| parent.as_ref()?.get(key);
+    let get_or_legacy = |parent, key, legacy_key| get(parent, key).or_else(|| service.get(legacy_key));
+
+    let limits = get(&section, "limits");
+    if let Some(limits) = &limits {
+        limits.check_keys(&["cpus", "memory", "pids"], &[], report)?;
     }
-    Ok(())
+    let limit = Limit {
+        nano_cpus: get_or_legacy(&limits, "cpus", "cpus").map(|field| field.nano_cpus()).transpose()?,
+        memory_bytes: get_or_legacy(&limits, "memory", "mem_limit").map(|field| field.bytes()).transpose()?,
+        pids: get_or_legacy(&limits, "pids", "pids_limit").map(|field| field.number()).transpose()?,
+        ..Limit::default()
+    };
+
+    let reservations = get(&section, "reservations");
+    if let Some(reservations) = &reservations {
+        reservations.check_keys(&["cpus", "memory", "pids", "devices", "generic_resources"], &[], report)?;
+    }
+    let reserved = Resources {
+        generic_resources: get(&reservations, "generic_resources")
+            .map(|list| generic_resources(&list, report))
+            .transpose()?,
+        memory_bytes: get_or_legacy(&reservations, "memory", "mem_reservation")
+            .map(|field| field.bytes())
+            .transpose()?,
+        nano_cpus: get(&reservations, "cpus").map(|field| field.nano_cpus()).transpose()?,
+        ..Resources::default()
+    };
+
+    let requirements = ResourceRequirements {
+        limits: omit_empty(limit),
+        reservations: omit_empty(reserved),
+        ..ResourceRequirements::default()
+    };
+    Ok(omit_empty(requirements))
 }
 
 /// Converts `generic_resources`, whose entries look like `discrete_resource_spec: {kind: gpu,
 /// value: 2}`.
-fn generic_resources(list: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Value>, CliError> {
-    let mut out = Vec::new();
+fn generic_resources(list: &Field<'_>, report: &mut LoadReport) -> Result<Vec<GenericResource>, ComposeError> {
+    let mut resources = Vec::new();
     for entry in list.items()? {
         entry.check_keys(&["discrete_resource_spec"], &[], report)?;
-        let Some(spec) = entry.get("discrete_resource_spec") else {
-            return Err(entry.error("expected discrete_resource_spec: {kind: gpu, value: 2}"));
-        };
+        let spec = entry.get("discrete_resource_spec").ok_or_else(|| entry.error(KeyError::InvalidGenericResource))?;
         spec.check_keys(&["kind", "value"], &[], report)?;
-        let required = |key: &str| spec.get(key).ok_or_else(|| spec.error(format!("{key} is missing")));
-        out.push(
-            json!({ "DiscreteResourceSpec": { "Kind": required("kind")?.text()?, "Value": required("value")?.number()? } }),
-        );
+        let kind = spec.required("kind", Field::text)?;
+        resources.push(GenericResource::discrete(kind, spec.required("value", Field::number)?));
     }
-    Ok(out)
+    Ok(resources)
 }
 
-fn convert_restart_policy(
-    service: &Field<'_>,
-    deploy: &Field<'_>,
-    task: &mut Object,
-    report: &mut LoadReport,
-) -> Result<(), CliError> {
-    if let Some(policy) = deploy.get("restart_policy") {
-        policy.check_keys(&["condition", "delay", "max_attempts", "window"], &[], report)?;
-        let target = child_object(task, "RestartPolicy");
-        if let Some(condition) = policy.get("condition") {
-            put(target, "Condition", condition.text()?);
-        }
-        for (key, name) in [("delay", "Delay"), ("window", "Window")] {
-            if let Some(time) = policy.get(key) {
-                put(target, name, time.parsed::<Nanos>()?.0);
-            }
-        }
-        if let Some(attempts) = policy.get("max_attempts") {
-            put(target, "MaxAttempts", attempts.number()?);
-        }
-        return Ok(());
-    }
-    let Some(restart) = service.get("restart") else { return Ok(()) };
+fn restart_policy(policy: &Field<'_>, report: &mut LoadReport) -> Result<RestartPolicy, ComposeError> {
+    policy.check_keys(&["condition", "delay", "max_attempts", "window"], &[], report)?;
+    Ok(RestartPolicy {
+        condition: policy.optional("condition", Field::keyword)?,
+        delay: policy.optional("delay", Field::nanos)?,
+        window: policy.optional("window", Field::nanos)?,
+        max_attempts: policy.optional("max_attempts", Field::number)?,
+        ..RestartPolicy::default()
+    })
+}
+
+/// Converts the service's `restart` key.
+fn legacy_restart_policy(restart: &Field<'_>) -> Result<RestartPolicy, ComposeError> {
     // An unquoted `no` is a boolean in YAML 1.1.
     let text = if restart.value == &Value::Bool(false) { "no".to_owned() } else { restart.text()? };
-    let (condition, attempts) = match text.split_once(':').unwrap_or((&text, "")) {
-        ("no", "") => ("none", None),
-        ("always" | "unless-stopped", "") => ("any", None),
-        ("on-failure", "") => ("on-failure", None),
-        ("on-failure", attempts) => {
-            let attempts = attempts.parse::<u64>();
-            ("on-failure", Some(attempts.map_err(|_| restart.error(format!("{text:?}: expected on-failure:NUMBER")))?))
-        }
-        _ => return Err(restart.error(format!("{text:?}: expected no, always, unless-stopped or on-failure[:NUMBER]"))),
+    let (condition, max_attempts) = match text.split_once(':').unwrap_or((&text, "")) {
+        ("no", "") => (RestartCondition::None, None),
+        ("always" | "unless-stopped", "") => (RestartCondition::Any, None),
+        ("on-failure", "") => (RestartCondition::OnFailure, None),
+        ("on-failure", attempts) => match attempts.parse() {
+            Ok(attempts) => (RestartCondition::OnFailure, Some(attempts)),
+            Err(_) => return Err(restart.error(KeyError::InvalidRestartAttempts(text))),
+        },
+        _ => return Err(restart.error(KeyError::InvalidRestart(text))),
     };
-    put(child_object(task, "RestartPolicy"), "Condition", condition);
-    if let Some(attempts) = attempts {
-        put(child_object(task, "RestartPolicy"), "MaxAttempts", attempts);
-    }
-    Ok(())
+    Ok(RestartPolicy { condition: Some(condition), max_attempts, ..RestartPolicy::default() })
 }
 
-fn convert_placement(deploy: &Field<'_>, task: &mut Object, report: &mut LoadReport) -> Result<(), CliError> {
-    let target = child_object(task, "Placement");
-    let Some(placement) = deploy.get("placement") else { return Ok(()) };
-    placement.check_keys(&["constraints", "preferences", "max_replicas_per_node"], &[], report)?;
-    if let Some(constraints) = placement.get("constraints") {
-        put(target, "Constraints", constraints.texts()?);
-    }
+fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, ComposeError> {
+    field.check_keys(&["constraints", "preferences", "max_replicas_per_node"], &[], report)?;
+    let constraints = field.optional("constraints", Field::texts)?;
     let mut preferences = Vec::new();
-    for preference in placement.get("preferences").map(|list| list.items()).transpose()?.unwrap_or_default() {
+    for preference in field.optional_items("preferences")? {
         preference.check_keys(&["spread"], &[], report)?;
-        if let Some(spread) = preference.get("spread") {
-            preferences.push(json!({ "Spread": { "SpreadDescriptor": spread.text()? } }));
-        }
+        preferences.extend(preference.optional("spread", Field::text)?.map(PlacementPreference::spread_over));
     }
-    if !preferences.is_empty() {
-        put(target, "Preferences", preferences);
-    }
-    if let Some(max_replicas) = placement.get("max_replicas_per_node") {
-        put(target, "MaxReplicas", max_replicas.number()?);
-    }
-    Ok(())
+    Ok(Placement {
+        constraints,
+        preferences: omit_empty(preferences),
+        max_replicas: field.optional("max_replicas_per_node", Field::number)?,
+        ..Placement::default()
+    })
 }
 
-fn update_config(config: &Field<'_>, report: &mut LoadReport) -> Result<Value, CliError> {
+fn update_config(config: &Field<'_>, report: &mut LoadReport) -> Result<UpdateConfig, ComposeError> {
     let known = ["parallelism", "delay", "failure_action", "monitor", "max_failure_ratio", "order"];
     config.check_keys(&known, &[], report)?;
-    let mut target = Object::new();
-    put(&mut target, "Parallelism", config.get("parallelism").map(|n| n.number()).transpose()?.unwrap_or(1));
-    for (key, name) in [("delay", "Delay"), ("monitor", "Monitor")] {
-        if let Some(time) = config.get(key) {
-            put(&mut target, name, time.parsed::<Nanos>()?.0);
-        }
-    }
-    // Set the defaults explicitly. The cluster returns them, so omitting them would look like a
-    // change on the next deploy.
-    for (key, name, default_value) in [("failure_action", "FailureAction", "pause"), ("order", "Order", "stop-first")] {
-        put(&mut target, name, config.get(key).map_or(Ok(default_value.to_owned()), |text| text.text())?);
-    }
-    if let Some(ratio) = config.get("max_failure_ratio") {
-        put(&mut target, "MaxFailureRatio", ratio.ratio()?);
-    }
-    Ok(Value::Object(target))
+    Ok(UpdateConfig {
+        parallelism: Some(config.optional("parallelism", Field::number)?.unwrap_or(1)),
+        delay: config.optional("delay", Field::nanos)?,
+        monitor: config.optional("monitor", Field::nanos)?,
+        // Set the defaults explicitly. The cluster returns them, so omitting them would look like a
+        // change on the next deploy.
+        failure_action: Some(config.optional("failure_action", Field::keyword)?.unwrap_or(FailureAction::Pause)),
+        order: Some(config.optional("order", Field::keyword)?.unwrap_or(UpdateOrder::StopFirst)),
+        max_failure_ratio: config.optional("max_failure_ratio", Field::ratio)?.and_then(Number::from_f64),
+        ..UpdateConfig::default()
+    })
 }

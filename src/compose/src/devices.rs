@@ -3,27 +3,26 @@
 //! `docker stack` ignores these keys. `peer` stores them as service labels, which
 //! `peer_model::spec::devices` parses.
 
-use super::LoadReport;
-use super::field::Field;
-use crate::error::CliError;
-use crate::units::Bytes;
+use crate::context::LoadReport;
+use crate::error::{ComposeError, KeyError};
+use crate::field::Field;
 use peer_model::spec::devices::{
-    DEVICES_LABEL, Device, GPUS_LABEL, Gpus, PRIVILEGED_LABEL, SHM_SIZE_LABEL, format_devices as list_of,
+    DEVICES_LABEL, Device, GPUS_LABEL, Gpus, PRIVILEGED_LABEL, SHM_SIZE_LABEL, format_devices,
 };
 use serde_json::Value;
 
 /// Returns the service labels that represent the service's hardware settings.
-pub fn labels(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<(String, String)>, CliError> {
+pub fn labels(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<(String, String)>, ComposeError> {
     let mut labels = Vec::new();
     if let Some(list) = service.get("devices") {
         let devices = list.items()?.iter().map(|entry| device(entry, report)).collect::<Result<Vec<_>, _>>()?;
-        labels.push((DEVICES_LABEL, list_of(&devices)));
+        labels.push((DEVICES_LABEL, format_devices(&devices)));
     }
     if let Some(privileged) = service.get("privileged") {
         labels.extend(privileged.boolean()?.then(|| (PRIVILEGED_LABEL, "true".to_owned())));
     }
     if let Some(size) = service.get("shm_size") {
-        labels.push((SHM_SIZE_LABEL, size.parsed::<Bytes>()?.0.to_string()));
+        labels.push((SHM_SIZE_LABEL, size.bytes()?.to_string()));
     }
     if let Some(gpus) = gpus(service, report)? {
         labels.push((GPUS_LABEL, gpus));
@@ -32,25 +31,25 @@ pub fn labels(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<(Strin
 }
 
 /// Parses `/dev/a:/dev/b:rwm` or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
-fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, CliError> {
+fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeError> {
     if !entry.value.is_object() {
-        return entry.text()?.parse().map_err(|reason: String| entry.error(reason));
+        return entry.text()?.parse().map_err(|reason: String| entry.error(KeyError::Hardware(reason)));
     }
     entry.check_keys(&["source", "target", "permissions"], &[], report)?;
-    let text = |key: &str| entry.get(key).map(|value| value.text()).transpose();
+    let text = |key: &str| entry.optional(key, Field::text);
     let source = text("source")?.unwrap_or_default();
     let target = text("target")?.unwrap_or_else(|| source.clone());
     let permissions = text("permissions")?.unwrap_or_else(|| "rwm".to_owned());
-    format!("{source}:{target}:{permissions}").parse().map_err(|reason: String| entry.error(reason))
+    format!("{source}:{target}:{permissions}").parse().map_err(|reason: String| entry.error(KeyError::Hardware(reason)))
 }
 
 /// Returns the GPU label value for `gpus: all`, `gpus: [{count: 2}]` or the older
 /// `deploy.resources.reservations.devices`.
-fn gpus(service: &Field<'_>, report: &mut LoadReport) -> Result<Option<String>, CliError> {
+fn gpus(service: &Field<'_>, report: &mut LoadReport) -> Result<Option<String>, ComposeError> {
     if let Some(gpus) = service.get("gpus") {
         if !gpus.value.is_array() {
             let text = gpus.text()?;
-            return text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| gpus.error(reason));
+            return text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| gpus.error(KeyError::Hardware(reason)));
         }
         return single_gpu_request(&gpus, false, report);
     }
@@ -67,22 +66,18 @@ fn single_gpu_request(
     list: &Field<'_>,
     capabilities_required: bool,
     report: &mut LoadReport,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<String>, ComposeError> {
     let items = list.items()?;
     let [entry] = items.as_slice() else {
-        return if items.is_empty() {
-            Ok(None)
-        } else {
-            Err(list.error("more than one request for devices is not supported"))
-        };
+        return if items.is_empty() { Ok(None) } else { Err(list.error(KeyError::SeveralDeviceRequests)) };
     };
     entry.check_keys(&["count", "device_ids", "capabilities"], &["driver", "options"], report)?;
-    let capabilities = entry.get("capabilities").map(|list| list.texts()).transpose()?.unwrap_or_default();
+    let capabilities = entry.optional("capabilities", Field::texts)?.unwrap_or_default();
     if capabilities.iter().any(|capability| capability != "gpu") || (capabilities_required && capabilities.is_empty()) {
-        return Err(entry.error("capabilities: only [gpu] is supported"));
+        return Err(entry.error(KeyError::UnsupportedDeviceCapability));
     }
     let text = match (entry.get("count"), entry.get("device_ids")) {
-        (Some(_), Some(_)) => return Err(entry.error("count and device_ids cannot be used together")),
+        (Some(_), Some(_)) => return Err(entry.error(KeyError::CountWithDeviceIds)),
         (Some(count), None) => match count.value {
             Value::Number(n) if n.as_i64() == Some(-1) => "all".to_owned(),
             _ => count.text()?,
@@ -90,5 +85,5 @@ fn single_gpu_request(
         (None, Some(ids)) => format!("device={}", ids.texts()?.join(",")),
         (None, None) => "all".to_owned(),
     };
-    text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| entry.error(reason))
+    text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| entry.error(KeyError::Hardware(reason)))
 }

@@ -1,8 +1,9 @@
 //! The `extends` key, with which a service inherits from another service in the same or another
 //! file.
 
-use super::{LoadReport, Variables, interpolate_all, merge, read_compose_file};
-use crate::error::CliError;
+use crate::document::{merge, read_compose_file};
+use crate::error::{ComposeError, ExtendsError};
+use crate::interpolate::Variables;
 use serde_json::Value;
 use std::path::Path;
 
@@ -12,13 +13,18 @@ const MAX_DEPTH: usize = 8;
 const NOT_INHERITED: [&str; 1] = ["depends_on"];
 
 /// Replaces each service that has `extends` with the merged definition. `path` is the location of
-/// `file`.
-pub fn resolve(file: &mut Value, path: &Path, variables: &Variables, report: &mut LoadReport) -> Result<(), CliError> {
+/// `file`. Appends the names of unset variables in other files to `unset`.
+pub fn resolve(
+    file: &mut Value,
+    path: &Path,
+    variables: &Variables,
+    unset: &mut Vec<String>,
+) -> Result<(), ComposeError> {
     let Some(services) = file.get("services").and_then(Value::as_object) else { return Ok(()) };
     let names: Vec<String> =
         services.iter().filter(|(_, s)| s.get("extends").is_some()).map(|(name, _)| name.clone()).collect();
     for name in names {
-        let merged = resolve_service(file, &name, path, variables, report, 0)?;
+        let merged = resolve_service(file, &name, path, variables, unset, 0)?;
         file["services"][&name] = merged;
     }
     Ok(())
@@ -29,31 +35,29 @@ fn resolve_service(
     name: &str,
     path: &Path,
     variables: &Variables,
-    report: &mut LoadReport,
+    unset: &mut Vec<String>,
     depth: usize,
-) -> Result<Value, CliError> {
-    let location = format!("{}: services.{name}.extends", path.display());
+) -> Result<Value, ComposeError> {
+    let fail = |error| ComposeError::Extends { file: path.to_owned(), service: name.to_owned(), error };
     let Some(mut service) = file.get("services").and_then(|services| services.get(name)).cloned() else {
-        return Err(CliError::new(format!("{location}: undefined service {name}")));
+        return Err(fail(ExtendsError::UndefinedService(name.to_owned())));
     };
     let Some(extends) = service.as_object_mut().and_then(|service| service.remove("extends")) else {
         return Ok(service);
     };
     if depth >= MAX_DEPTH {
-        return Err(CliError::new(format!("{location}: nested more than {MAX_DEPTH} deep; check for a cycle")));
+        return Err(fail(ExtendsError::TooDeep(MAX_DEPTH)));
     }
     let string_value = |key: &str| extends.get(key).and_then(Value::as_str);
     let Some(base_name) = string_value("service").or(extends.as_str()) else {
-        return Err(CliError::new(format!("{location}: expected the name of a service")));
+        return Err(fail(ExtendsError::MissingService));
     };
     let mut base = match string_value("file") {
-        None => resolve_service(file, base_name, path, variables, report, depth + 1)?,
+        None => resolve_service(file, base_name, path, variables, unset, depth + 1)?,
         Some(base_path) => {
             let base_path = path.parent().unwrap_or(Path::new(".")).join(base_path);
-            let mut value = read_compose_file(&base_path)?;
-            interpolate_all(&mut value, variables, report, &mut String::new())
-                .map_err(|reason| CliError::new(format!("{}: {reason}", base_path.display())))?;
-            let mut base = resolve_service(&value, base_name, &base_path, variables, report, depth + 1)?;
+            let value = read_compose_file(&base_path, variables, unset)?;
+            let mut base = resolve_service(&value, base_name, &base_path, variables, unset, depth + 1)?;
             if base_path.parent() != path.parent() {
                 make_paths_absolute(&mut base, base_path.parent().unwrap_or(Path::new(".")));
             }

@@ -3,9 +3,9 @@
 //! Each value carries its path for errors and warnings. Numbers and booleans may also be strings,
 //! because they can come from variables.
 
-use super::LoadReport;
-use crate::error::CliError;
-use crate::units::parse_bool;
+use crate::context::LoadReport;
+use crate::error::{ComposeError, KeyError};
+use peer_model::units::{Bytes, NanoCpus, Nanos, parse_bool};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -26,8 +26,8 @@ impl<'a> Field<'a> {
     }
 
     /// Returns an error that starts with this field's path.
-    pub fn error(&self, reason: impl std::fmt::Display) -> CliError {
-        CliError::new(format!("{}: {reason}", self.path))
+    pub fn error(&self, reason: impl Into<KeyError>) -> ComposeError {
+        ComposeError::Key(self.path.clone(), reason.into())
     }
 
     /// Returns the value under `key`, or `None` if it is missing or null.
@@ -36,68 +36,120 @@ impl<'a> Field<'a> {
         Some(Self { path: format!("{}.{key}", self.path), value })
     }
 
+    /// Converts the value under `key` with `read`. Returns `None` if it is missing or null.
+    pub fn optional<T>(
+        &self,
+        key: &str,
+        read: impl FnOnce(&Self) -> Result<T, ComposeError>,
+    ) -> Result<Option<T>, ComposeError> {
+        self.get(key).as_ref().map(read).transpose()
+    }
+
+    /// Converts the value under `key` with `read`. Fails if it is missing or null.
+    pub fn required<T>(
+        &self,
+        key: &'static str,
+        read: impl FnOnce(&Self) -> Result<T, ComposeError>,
+    ) -> Result<T, ComposeError> {
+        self.optional(key, read)?.ok_or_else(|| self.error(KeyError::Missing(key)))
+    }
+
+    /// Returns the items of the list under `key`, or no items if it is missing or null.
+    pub fn optional_items(&self, key: &str) -> Result<Vec<Self>, ComposeError> {
+        Ok(self.optional(key, Self::items)?.unwrap_or_default())
+    }
+
+    /// Like [`Self::optional_items`], but a single value becomes a list with one item.
+    pub fn one_or_many(&self, key: &str) -> Result<Vec<Self>, ComposeError> {
+        match self.get(key) {
+            Some(list) if list.value.is_array() => list.items(),
+            single => Ok(single.into_iter().collect()),
+        }
+    }
+
     /// Returns the value as a mapping.
-    pub fn map(&self) -> Result<&'a Map<String, Value>, CliError> {
-        self.value.as_object().ok_or_else(|| self.error("expected a mapping"))
+    pub fn map(&self) -> Result<&'a Map<String, Value>, ComposeError> {
+        self.value.as_object().ok_or_else(|| self.error(KeyError::ExpectedMapping))
     }
 
     /// Returns the entries of a mapping, sorted by key.
-    pub fn entries(&self) -> Result<Vec<(&'a str, Field<'a>)>, CliError> {
+    pub fn entries(&self) -> Result<Vec<(&'a str, Field<'a>)>, ComposeError> {
         let entry =
             |(key, value): (&'a String, &'a Value)| (key.as_str(), Self::new(format!("{}.{key}", self.path), value));
         Ok(self.map()?.iter().map(entry).collect())
     }
 
     /// Returns the items of a list.
-    pub fn items(&self) -> Result<Vec<Field<'a>>, CliError> {
-        let list = self.value.as_array().ok_or_else(|| self.error("expected a list"))?;
+    pub fn items(&self) -> Result<Vec<Field<'a>>, ComposeError> {
+        let list = self.value.as_array().ok_or_else(|| self.error(KeyError::ExpectedList))?;
         Ok(list.iter().enumerate().map(|(n, value)| Self::new(format!("{}[{n}]", self.path), value)).collect())
     }
 
     /// Returns a string, number or boolean as a string.
-    pub fn text(&self) -> Result<String, CliError> {
+    pub fn text(&self) -> Result<String, ComposeError> {
         match self.value {
             Value::String(text) => Ok(text.clone()),
             Value::Number(number) => Ok(number.to_string()),
             Value::Bool(flag) => Ok(flag.to_string()),
-            _ => Err(self.error("expected a string")),
+            _ => Err(self.error(KeyError::ExpectedString)),
         }
     }
 
     /// Parses the value with [`FromStr`], ignoring surrounding whitespace.
-    pub fn parsed<T: FromStr>(&self) -> Result<T, CliError>
+    pub fn parsed<T: FromStr>(&self) -> Result<T, ComposeError>
     where
-        T::Err: std::fmt::Display,
+        T::Err: Into<KeyError>,
     {
         let text = self.text()?;
-        text.trim().parse().map_err(|reason| self.error(format!("{text:?}: {reason}")))
+        text.trim().parse().map_err(|reason: T::Err| self.error(KeyError::Unparsable(text, Box::new(reason.into()))))
     }
 
     /// Returns the value as a non-negative integer.
-    pub fn number(&self) -> Result<u64, CliError> {
+    pub fn number(&self) -> Result<u64, ComposeError> {
         let text = self.text()?;
-        text.trim().parse().map_err(|_| self.error(format!("{text:?} is not a non-negative integer")))
+        text.trim().parse().map_err(|_| self.error(KeyError::NotAnInteger(text)))
     }
 
     /// Returns a file mode. A string is parsed as octal, as in Docker Compose. A YAML number is
     /// used unchanged.
-    pub fn mode(&self) -> Result<u64, CliError> {
-        let Value::String(text) = self.value else { return self.number() };
-        let digits = text.trim().trim_start_matches("0o");
-        u64::from_str_radix(digits, 8).map_err(|_| {
-            self.error(format!("{text:?} is not a valid file mode: expected an octal number such as 0440"))
-        })
+    pub fn mode(&self) -> Result<u32, ComposeError> {
+        let mode = match self.value {
+            Value::String(text) => u32::from_str_radix(text.trim().trim_start_matches("0o"), 8).ok(),
+            _ => u32::try_from(self.number()?).ok(),
+        };
+        let text = self.text()?;
+        mode.ok_or_else(|| self.error(KeyError::InvalidFileMode(text)))
+    }
+
+    /// Returns a duration in nanoseconds.
+    pub fn nanos(&self) -> Result<u64, ComposeError> {
+        Ok(self.parsed::<Nanos>()?.0)
+    }
+
+    /// Returns a size in bytes.
+    pub fn bytes(&self) -> Result<u64, ComposeError> {
+        Ok(self.parsed::<Bytes>()?.0)
+    }
+
+    /// Returns a CPU count in billionths of a CPU.
+    pub fn nano_cpus(&self) -> Result<u64, ComposeError> {
+        Ok(self.parsed::<NanoCpus>()?.0)
+    }
+
+    /// Returns the value as an enum of the API. An unknown name is kept, for the agent to reject.
+    pub fn keyword<T: for<'t> From<&'t str>>(&self) -> Result<T, ComposeError> {
+        Ok(T::from(&self.text()?))
     }
 
     /// Returns the value as a finite, non-negative number.
-    pub fn ratio(&self) -> Result<f64, CliError> {
+    pub fn ratio(&self) -> Result<f64, ComposeError> {
         let text = self.text()?;
         let parsed = text.trim().parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
-        parsed.ok_or_else(|| self.error(format!("{text:?} is not a non-negative number")))
+        parsed.ok_or_else(|| self.error(KeyError::NotANumber(text)))
     }
 
     /// Returns the value as a boolean. Also accepts `yes`, `no`, `on`, `off`, `y` and `n`.
-    pub fn boolean(&self) -> Result<bool, CliError> {
+    pub fn boolean(&self) -> Result<bool, ComposeError> {
         match (self.value, self.text()?.to_ascii_lowercase().as_str()) {
             (Value::Bool(flag), _) => Ok(*flag),
             (_, "yes" | "on" | "y") => Ok(true),
@@ -107,7 +159,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns a list of strings. A single value becomes a list with one item.
-    pub fn texts(&self) -> Result<Vec<String>, CliError> {
+    pub fn texts(&self) -> Result<Vec<String>, ComposeError> {
         match self.value {
             Value::Array(_) => self.items()?.iter().map(Field::text).collect(),
             _ => Ok(vec![self.text()?]),
@@ -115,7 +167,7 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the key-value pairs of `[A=1, B]` or `{A: 1, B: null}`.
-    pub fn pairs(&self) -> Result<BTreeMap<String, Option<String>>, CliError> {
+    pub fn pairs(&self) -> Result<BTreeMap<String, Option<String>>, ComposeError> {
         if self.value.is_object() {
             let pair = |(key, field): (&str, Field<'_>)| match field.value {
                 Value::Null => Ok((key.to_owned(), None)),
@@ -134,13 +186,13 @@ impl<'a> Field<'a> {
     }
 
     /// Like [`Self::pairs`], but a missing value becomes the empty string.
-    pub fn labels(&self) -> Result<BTreeMap<String, String>, CliError> {
+    pub fn labels(&self) -> Result<BTreeMap<String, String>, ComposeError> {
         Ok(self.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
     }
 
     /// Records keys in `ignored` as warnings and unknown keys as errors in `report`. Keys that
     /// start with `x-` are allowed. Fails only if the value is not a mapping.
-    pub fn check_keys(&self, known: &[&str], ignored: &[&str], report: &mut LoadReport) -> Result<(), CliError> {
+    pub fn check_keys(&self, known: &[&str], ignored: &[&str], report: &mut LoadReport) -> Result<(), ComposeError> {
         for (key, value) in self.map()? {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
                 continue;

@@ -1,25 +1,75 @@
 //! Variable interpolation (`${VAR}`) in Compose files, and the parser for `.env` files.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 /// Variable values by name.
 pub type Variables = BTreeMap<String, String>;
+
+/// The reason why a value can't be expanded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InterpolationError {
+    /// This text nests too many variables.
+    #[error("{0:?} has variables nested more than {MAX_DEPTH} deep")]
+    TooDeep(String),
+    /// This text has a `${` that is not closed.
+    #[error("{0:?} has a ${{ without a closing }}")]
+    UnclosedBrace(String),
+    /// This text has a `$` that is not followed by a name.
+    #[error("{0:?} has a $ that does not start a variable: write $$ for a literal dollar sign")]
+    StrayDollar(String),
+    /// This expression starts with the given invalid name.
+    #[error("${{{0}}}: {1:?} is not a valid variable name")]
+    InvalidName(String, String),
+    /// This expression has an unknown operator.
+    #[error(
+        "invalid syntax in ${{{0}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or ${{VAR:+replacement}}"
+    )]
+    InvalidOperator(String),
+    /// This required variable has no value. The second string is the explanation from the file.
+    #[error("the variable {0} is missing: {1}")]
+    Required(String, String),
+}
+
+/// An invalid line in an environment file.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}: line {line}: {reason}", .file.display())]
+pub struct EnvFileError {
+    file: PathBuf,
+    line: usize,
+    reason: LineError,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum LineError {
+    #[error("{0:?} is not a valid variable name")]
+    InvalidName(String),
+    #[error("a quote is not closed")]
+    UnclosedQuote,
+    #[error(transparent)]
+    Interpolation(#[from] InterpolationError),
+}
 
 /// Expands the variables in `text`, and appends the names of unset variables to `unset`.
 ///
 /// Supports `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR-default}`, `${VAR:?error}`, `${VAR?error}`,
 /// `${VAR:+replacement}` and `${VAR+replacement}`. Defaults and replacements may contain variables.
 /// `$$` is a literal dollar sign.
-pub fn interpolate(text: &str, variables: &Variables, unset: &mut Vec<String>) -> Result<String, String> {
+pub fn interpolate(text: &str, variables: &Variables, unset: &mut Vec<String>) -> Result<String, InterpolationError> {
     expand(text, variables, unset, 0)
 }
 
 /// Maximum nesting of variables inside defaults and replacements.
 const MAX_DEPTH: usize = 16;
 
-fn expand(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize) -> Result<String, String> {
+fn expand(
+    text: &str,
+    variables: &Variables,
+    unset: &mut Vec<String>,
+    depth: usize,
+) -> Result<String, InterpolationError> {
     if depth > MAX_DEPTH {
-        return Err(format!("{text:?} has variables nested more than {MAX_DEPTH} deep"));
+        return Err(InterpolationError::TooDeep(text.to_owned()));
     }
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -29,16 +79,14 @@ fn expand(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usi
             out.push('$');
             rest = tail;
         } else if let Some(braced) = after.strip_prefix('{') {
-            let end = find_closing_brace(braced).ok_or_else(|| format!("{text:?} has a ${{ without a closing }}"))?;
+            let end = find_closing_brace(braced).ok_or_else(|| InterpolationError::UnclosedBrace(text.to_owned()))?;
             out.push_str(&expand_braced(&braced[..end], variables, unset, depth)?);
             rest = &braced[end + 1..];
         } else {
             let end = after.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(after.len());
             let name = &after[..end];
             if !is_name(name) {
-                return Err(format!(
-                    "{text:?} has a $ that does not start a variable: write $$ for a literal dollar sign"
-                ));
+                return Err(InterpolationError::StrayDollar(text.to_owned()));
             }
             out.push_str(&lookup(name, variables, unset));
             rest = &after[end..];
@@ -69,22 +117,18 @@ fn expand_braced(
     variables: &Variables,
     unset: &mut Vec<String>,
     depth: usize,
-) -> Result<String, String> {
+) -> Result<String, InterpolationError> {
     let end = expression.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(expression.len());
     let (name, rest) = expression.split_at(end);
     if !is_name(name) {
-        return Err(format!("${{{expression}}}: {name:?} is not a valid variable name"));
+        return Err(InterpolationError::InvalidName(expression.to_owned(), name.to_owned()));
     }
     let (colon, rest) = rest.strip_prefix(':').map_or((false, rest), |rest| (true, rest));
     let current = variables.get(name).filter(|value| !(colon && value.is_empty()));
     let (operator, operand) = match rest.chars().next() {
         None if !colon => return Ok(lookup(name, variables, unset)),
         Some(operator @ ('-' | '?' | '+')) => (operator, &rest[1..]),
-        _ => {
-            return Err(format!(
-                "invalid syntax in ${{{expression}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or ${{VAR:+replacement}}"
-            ));
-        }
+        _ => return Err(InterpolationError::InvalidOperator(expression.to_owned())),
     };
     match (operator, current) {
         ('-', Some(value)) | ('?', Some(value)) => Ok(value.clone()),
@@ -92,7 +136,7 @@ fn expand_braced(
         ('+', None) => Ok(String::new()),
         (_, _) => {
             let reason = if operand.is_empty() { "it is required" } else { operand };
-            Err(format!("the variable {name} is missing: {reason}"))
+            Err(InterpolationError::Required(name.to_owned(), reason.to_owned()))
         }
     }
 }
@@ -108,7 +152,7 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// Parses a `.env` file or an `env_file`.
+/// Parses a `.env` file or an `env_file`. `file` is used in error messages.
 ///
 /// Each line is `NAME=VALUE`, with an optional `export` and shell-style quotes. A line with only
 /// `NAME` takes its value from `environment`.
@@ -116,7 +160,11 @@ fn is_name(name: &str) -> bool {
 /// Unquoted and double-quoted values are interpolated with `environment` and the earlier lines. A
 /// value that refers to an unset variable is kept unchanged, because passwords can contain dollar
 /// signs.
-pub fn parse_env_file(text: &str, environment: &Variables) -> Result<Vec<(String, String)>, String> {
+pub fn parse_env_file(
+    text: &str,
+    file: &Path,
+    environment: &Variables,
+) -> Result<Vec<(String, String)>, Box<EnvFileError>> {
     let mut entries: Vec<(String, String)> = Vec::new();
     let mut variables = environment.clone();
     for (number, line) in text.lines().enumerate() {
@@ -125,7 +173,7 @@ pub fn parse_env_file(text: &str, environment: &Variables) -> Result<Vec<(String
             continue;
         }
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
-        let line_error = |reason: String| format!("line {}: {reason}", number + 1);
+        let line_error = |reason| Box::new(EnvFileError { file: file.to_owned(), line: number + 1, reason });
         let Some((name, raw)) = line.split_once('=') else {
             if let Some(value) = environment.get(line) {
                 entries.push((line.to_owned(), value.clone()));
@@ -134,7 +182,7 @@ pub fn parse_env_file(text: &str, environment: &Variables) -> Result<Vec<(String
         };
         let name = name.trim();
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(line_error(format!("{name:?} is not a valid variable name")));
+            return Err(line_error(LineError::InvalidName(name.to_owned())));
         }
         let value = parse_env_value(raw.trim(), &variables).map_err(line_error)?;
         variables.insert(name.to_owned(), value.clone());
@@ -143,18 +191,18 @@ pub fn parse_env_file(text: &str, environment: &Variables) -> Result<Vec<(String
     Ok(entries)
 }
 
-fn parse_env_value(raw: &str, variables: &Variables) -> Result<String, String> {
+fn parse_env_value(raw: &str, variables: &Variables) -> Result<String, LineError> {
     if let Some(rest) = raw.strip_prefix('\'') {
-        let end = rest.find('\'').ok_or("a quote is not closed")?;
+        let end = rest.find('\'').ok_or(LineError::UnclosedQuote)?;
         return Ok(rest[..end].to_owned());
     }
     if let Some(rest) = raw.strip_prefix('"') {
         let mut text = String::new();
         let mut chars = rest.chars();
         loop {
-            match chars.next().ok_or("a quote is not closed")? {
+            match chars.next().ok_or(LineError::UnclosedQuote)? {
                 '"' => break,
-                '\\' => match chars.next().ok_or("a quote is not closed")? {
+                '\\' => match chars.next().ok_or(LineError::UnclosedQuote)? {
                     'n' => text.push('\n'),
                     't' => text.push('\t'),
                     other => text.push(other),
@@ -169,7 +217,7 @@ fn parse_env_value(raw: &str, variables: &Variables) -> Result<String, String> {
     expand_if_all_set(raw[..end].trim_end(), variables)
 }
 
-fn expand_if_all_set(text: &str, variables: &Variables) -> Result<String, String> {
+fn expand_if_all_set(text: &str, variables: &Variables) -> Result<String, LineError> {
     let mut unset = Vec::new();
     let expanded = interpolate(text, variables, &mut unset)?;
     Ok(if unset.is_empty() { expanded } else { text.to_owned() })
@@ -183,7 +231,7 @@ mod tests {
         [("A", "1"), ("E", ""), ("NAME", "web")].map(|(k, v)| (k.to_owned(), v.to_owned())).into()
     }
 
-    fn interpolated(text: &str) -> Result<String, String> {
+    fn interpolated(text: &str) -> Result<String, InterpolationError> {
         interpolate(text, &variables(), &mut Vec::new())
     }
 
@@ -210,28 +258,33 @@ mod tests {
 
     #[test]
     fn missing_variable_and_invalid_syntax_are_errors() {
-        assert_eq!(interpolated("${U:?set it}").unwrap_err(), "the variable U is missing: set it");
-        assert!(interpolated("${E:?}").unwrap_err().contains("E is missing"));
+        assert_eq!(interpolated("${U:?set it}").unwrap_err().to_string(), "the variable U is missing: set it");
+        assert!(interpolated("${E:?}").unwrap_err().to_string().contains("E is missing"));
         for broken in ["${A", "${A:x}", "$", "a$ b", "${1}", "${A!}"] {
             assert!(interpolated(broken).is_err(), "{broken}");
         }
         let deep = format!("{}x{}", "${U:-".repeat(20), "}".repeat(20));
-        assert!(interpolated(&deep).unwrap_err().contains("nested"));
+        assert!(interpolated(&deep).unwrap_err().to_string().contains("nested"));
     }
 
     #[test]
     fn env_file_supports_quotes_comments_and_export() {
         let text = "# a comment\n\nexport B=2\nC = \"x ${B}\\n\" \nD='$B'\nE=a b # why\nA\nUNKNOWN\nF=\nG=abc$def\n";
-        let entries = parse_env_file(text, &variables()).unwrap();
+        let entries = parse_env_file(text, Path::new(".env"), &variables()).unwrap();
         let entries: Vec<_> = entries.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
         assert_eq!(
             entries,
             [("B", "2"), ("C", "x 2\n"), ("D", "$B"), ("E", "a b"), ("A", "1"), ("F", ""), ("G", "abc$def")]
         );
         assert_eq!(
-            parse_env_file("x\n=1", &Variables::new()).unwrap_err(),
-            "line 2: \"\" is not a valid variable name"
+            parse_env_file("x\n=1", Path::new(".env"), &Variables::new()).unwrap_err().to_string(),
+            ".env: line 2: \"\" is not a valid variable name"
         );
-        assert!(parse_env_file("A=\"x", &Variables::new()).unwrap_err().starts_with("line 1"));
+        assert!(
+            parse_env_file("A=\"x", Path::new(".env"), &Variables::new())
+                .unwrap_err()
+                .to_string()
+                .starts_with(".env: line 1")
+        );
     }
 }

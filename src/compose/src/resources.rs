@@ -1,10 +1,11 @@
 //! The top-level networks, secrets and configs of a Compose file.
 
-use super::field::Field;
-use super::{Context, LoadReport, NAMESPACE_LABEL};
-use crate::error::CliError;
-use crate::json::{Object, put};
-use serde_json::{Value, json};
+use crate::NAMESPACE_LABEL;
+use crate::context::{Context, LoadReport};
+use crate::error::{ComposeError, KeyError, ReadError};
+use crate::field::Field;
+use peer_api_types::{Ipam, IpamConfig, NetworkCreateRequest, Scope};
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
 /// A top-level network.
@@ -15,7 +16,7 @@ pub struct Network {
     /// Name in the cluster.
     pub name: String,
     /// Body of the create request. `None` for an external network, which must already exist.
-    pub create: Option<Value>,
+    pub create: Option<NetworkCreateRequest>,
 }
 
 /// The type of a [`FileObject`].
@@ -25,6 +26,24 @@ pub enum FileKind {
     Secret,
     /// A config. Unlike a secret, it may have inline `content`.
     Config,
+}
+
+impl FileKind {
+    /// Returns `secret` or `config`.
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::Secret => "secret",
+            Self::Config => "config",
+        }
+    }
+
+    /// Returns `secrets` or `configs`, which is both the Compose key and the API's path segment.
+    pub fn plural(self) -> &'static str {
+        match self {
+            Self::Secret => "secrets",
+            Self::Config => "configs",
+        }
+    }
 }
 
 /// A secret or a config.
@@ -47,13 +66,6 @@ pub struct Content {
     pub template_driver: Option<String>,
 }
 
-impl Content {
-    /// Returns the `Templating` field of Docker's spec, which is null without a driver.
-    pub fn templating(&self) -> Value {
-        self.template_driver.as_ref().map_or(Value::Null, |name| json!({ "Name": name }))
-    }
-}
-
 impl std::fmt::Debug for FileObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "FileObject({})", self.name)
@@ -62,12 +74,16 @@ impl std::fmt::Debug for FileObject {
 
 /// Returns a resource's name in the cluster and whether it is external. The stack prefix is added
 /// unless it is external or sets `name`.
-pub fn resolve_name(short_name: &str, field: &Field<'_>, context: &Context<'_>) -> Result<(String, bool), CliError> {
-    let explicit_name = field.get("name").map(|name| name.text()).transpose()?;
+pub fn resolve_name(
+    short_name: &str,
+    field: &Field<'_>,
+    context: &Context<'_>,
+) -> Result<(String, bool), ComposeError> {
+    let explicit_name = field.optional("name", Field::text)?;
     match field.get("external") {
         // Legacy syntax: `external: {name: x}`.
         Some(external) if external.value.is_object() => {
-            let name = external.get("name").map(|name| name.text()).transpose()?;
+            let name = external.optional("name", Field::text)?;
             Ok((name.or(explicit_name).unwrap_or_else(|| short_name.to_owned()), true))
         }
         Some(external) if external.boolean()? => Ok((explicit_name.unwrap_or_else(|| short_name.to_owned()), true)),
@@ -76,15 +92,22 @@ pub fn resolve_name(short_name: &str, field: &Field<'_>, context: &Context<'_>) 
 }
 
 /// Returns the resource's labels plus the stack's namespace label.
-pub fn labels_with_namespace(field: &Field<'_>, context: &Context<'_>) -> Result<BTreeMap<String, String>, CliError> {
-    let mut labels = field.get("labels").map(|labels| labels.labels()).transpose()?.unwrap_or_default();
+pub fn labels_with_namespace(
+    field: &Field<'_>,
+    context: &Context<'_>,
+) -> Result<BTreeMap<String, String>, ComposeError> {
+    let mut labels = field.optional("labels", Field::labels)?.unwrap_or_default();
     labels.insert(NAMESPACE_LABEL.to_owned(), context.stack.to_owned());
     Ok(labels)
 }
 
 /// Converts the `networks` section, adding the `default` network if it is not declared.
-pub fn networks(section: &Field<'_>, context: &Context<'_>, report: &mut LoadReport) -> Result<Vec<Network>, CliError> {
-    let empty = Value::Object(Object::new());
+pub fn networks(
+    section: &Field<'_>,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Vec<Network>, ComposeError> {
+    let empty = Value::Object(Map::new());
     let mut networks = Vec::new();
     let entries = section.entries()?;
     let mut entries: Vec<(&str, Field<'_>)> = entries
@@ -102,43 +125,36 @@ pub fn networks(section: &Field<'_>, context: &Context<'_>, report: &mut LoadRep
             networks.push(Network { short_name: short_name.to_owned(), name, create: None });
             continue;
         }
-        let mut create = Object::new();
-        put(&mut create, "Name", name.as_str());
-        let driver = field.get("driver").map(|driver| driver.text()).transpose()?;
-        put(&mut create, "Driver", driver.unwrap_or_else(|| "overlay".to_owned()));
-        put(&mut create, "Scope", "swarm");
-        if let Some(options) = field.get("driver_opts") {
-            put(&mut create, "Options", json!(options.labels()?));
-        }
-        for (key, name) in [("internal", "Internal"), ("attachable", "Attachable")] {
-            if let Some(flag) = field.get(key) {
-                put(&mut create, name, flag.boolean()?);
-            }
-        }
-        if let Some(ipam) = field.get("ipam") {
-            put(&mut create, "IPAM", self::ipam(&ipam, report)?);
-        }
-        put(&mut create, "Labels", json!(labels_with_namespace(&field, context)?));
-        networks.push(Network { short_name: short_name.to_owned(), name, create: Some(Value::Object(create)) });
+        let create = NetworkCreateRequest {
+            name: Some(name.clone()),
+            driver: Some(field.optional("driver", Field::text)?.unwrap_or_else(|| "overlay".to_owned())),
+            scope: Some(Scope::Swarm),
+            options: field.optional("driver_opts", Field::labels)?,
+            internal: field.optional("internal", Field::boolean)?,
+            attachable: field.optional("attachable", Field::boolean)?,
+            ipam: field.optional("ipam", |field| ipam(field, report))?,
+            labels: Some(labels_with_namespace(&field, context)?),
+            ..NetworkCreateRequest::default()
+        };
+        networks.push(Network { short_name: short_name.to_owned(), name, create: Some(create) });
     }
     Ok(networks)
 }
 
-fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Value, CliError> {
+fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError> {
     field.check_keys(&["driver", "config"], &["options"], report)?;
-    let driver = field.get("driver").map(|driver| driver.text()).transpose()?;
+    let driver = field.optional("driver", Field::text)?.unwrap_or_else(|| "default".to_owned());
     let mut configs = Vec::new();
-    for config in field.get("config").map(|config| config.items()).transpose()?.unwrap_or_default() {
+    for config in field.optional_items("config")? {
         config.check_keys(&["subnet", "gateway", "ip_range"], &["aux_addresses"], report)?;
-        let mut entry = Object::new();
-        for (key, name) in [("subnet", "Subnet"), ("gateway", "Gateway"), ("ip_range", "IPRange")] {
-            if let Some(text) = config.get(key) {
-                put(&mut entry, name, text.text()?);
-            }
-        }
-        configs.push(Value::Object(entry));
+        configs.push(IpamConfig {
+            subnet: config.optional("subnet", Field::text)?,
+            gateway: config.optional("gateway", Field::text)?,
+            ip_range: config.optional("ip_range", Field::text)?,
+            ..IpamConfig::default()
+        });
     }
-    Ok(json!({ "Driver": driver.unwrap_or_else(|| "default".to_owned()), "Config": configs }))
+    Ok(Ipam { driver: Some(driver), config: Some(configs), ..Ipam::default() })
 }
 
 /// Converts the `secrets` or `configs` section and reads the content of each entry.
@@ -147,7 +163,7 @@ pub fn file_objects(
     kind: FileKind,
     context: &Context<'_>,
     report: &mut LoadReport,
-) -> Result<Vec<FileObject>, CliError> {
+) -> Result<Vec<FileObject>, ComposeError> {
     let mut files = Vec::new();
     for (short_name, field) in section.entries()? {
         field.check_keys(
@@ -161,7 +177,7 @@ pub fn file_objects(
             false => Some(Content {
                 labels: labels_with_namespace(&field, context)?,
                 data: read_content(&field, kind, context)?,
-                template_driver: field.get("template_driver").map(|driver| driver.text()).transpose()?,
+                template_driver: field.optional("template_driver", Field::text)?,
             }),
         };
         files.push(FileObject { short_name: short_name.to_owned(), name, content });
@@ -169,20 +185,20 @@ pub fn file_objects(
     Ok(files)
 }
 
-fn read_content(field: &Field<'_>, kind: FileKind, context: &Context<'_>) -> Result<Vec<u8>, CliError> {
+fn read_content(field: &Field<'_>, kind: FileKind, context: &Context<'_>) -> Result<Vec<u8>, ComposeError> {
     if let Some(file) = field.get("file") {
         let path = context.path(&file.text()?);
-        return std::fs::read(&path).map_err(|error| file.error(format!("{}: {error}", path.display())));
+        return std::fs::read(&path).map_err(|error| file.error(ReadError::Io(path, error)));
     }
     if let Some(name) = field.get("environment") {
         let variable = name.text()?;
         let value = context.variables.get(&variable);
         return value
             .map(|value| value.clone().into_bytes())
-            .ok_or_else(|| name.error(format!("{variable} is not set")));
+            .ok_or_else(|| name.error(KeyError::UnsetVariable(variable)));
     }
     match field.get("content").filter(|_| kind == FileKind::Config) {
         Some(content) => Ok(content.text()?.into_bytes()),
-        None => Err(field.error("expected file, environment or external to specify the content")),
+        None => Err(field.error(KeyError::MissingContent)),
     }
 }

@@ -1,19 +1,34 @@
-//! Conversion of a Compose service to Docker's `ServiceSpec`, with the same names and labels as
-//! `docker stack`.
+//! Conversion of a Compose service to a [`ServiceSpec`].
 
-use super::field::Field;
-use super::interpolate::parse_env_file;
-use super::resources::{FileObject, Network};
-use super::volumes::{Volume, mount, tmpfs};
-use super::{Context, IMAGE_LABEL, LoadReport, NAMESPACE_LABEL, Service, deploy, devices, read_text};
-use crate::error::CliError;
-use crate::json::{Object, child_object, put};
-use crate::service::ports::{Port, PortJson, Ports};
-use crate::units::Nanos;
-use peer_compose::syntax::{ShellWords, parse_capability, parse_ulimit};
+use crate::context::{Context, LoadReport};
+use crate::document::read_text;
+use crate::error::{ComposeError, KeyError};
+use crate::field::Field;
+use crate::interpolate::parse_env_file;
+use crate::resources::{FileKind, FileObject, Network, labels_with_namespace};
+use crate::syntax::{Port, Ports, ShellWords, parse_capability, parse_ulimit};
+use crate::volumes::{Volume, mount, tmpfs};
+use crate::{IMAGE_LABEL, NAMESPACE_LABEL, deploy, devices};
+use peer_api_types::{
+    ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig, Mount, NetworkAttachmentConfig,
+    SecretReference, ServiceSpec, Ulimit, omit_empty,
+};
 use peer_model::spec::{HOST_NETWORK, PortOptions};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A service of a stack.
+#[derive(Debug)]
+pub struct Service {
+    /// Name in the Compose file.
+    pub short_name: String,
+    /// Name in the cluster, which includes the stack prefix.
+    pub name: String,
+    /// The spec. It refers to secrets and configs by name only; the deploy adds their ids.
+    pub spec: ServiceSpec,
+    /// Short names of the services that must converge first.
+    pub depends_on: BTreeSet<String>,
+}
 
 /// The top-level resources that a service can refer to.
 pub struct DeclaredResources<'a> {
@@ -111,18 +126,14 @@ const IGNORED_KEYS: &[&str] = &[
     "annotations",
 ];
 
-fn image(short_name: &str, field: &Field<'_>, report: &mut LoadReport) -> Result<String, CliError> {
+fn image(short_name: &str, field: &Field<'_>, report: &mut LoadReport) -> Result<String, ComposeError> {
     match (field.get("image"), field.get("build")) {
         (Some(image), build) => {
             report.ignored_builds.extend(build.map(|_| field.path.clone()));
             image.text()
         }
-        (None, Some(build)) => Err(build.error("not supported: a cluster runs images from a registry").hint(format!(
-            "build and push the image (docker build --push -t REGISTRY/{short_name} ...), then set image: REGISTRY/{short_name}"
-        ))),
-        (None, None) => Err(field
-            .error("image is missing")
-            .hint("a cluster runs images from a registry: build and push one, then set the image key")),
+        (None, Some(build)) => Err(build.error(KeyError::BuildWithoutImage(short_name.to_owned()))),
+        (None, None) => Err(field.error(KeyError::MissingImage)),
     }
 }
 
@@ -134,15 +145,13 @@ pub fn convert_service(
     used: &mut UsedResources,
     context: &Context<'_>,
     report: &mut LoadReport,
-) -> Result<Service, CliError> {
+) -> Result<Service, ComposeError> {
     field.check_keys(KNOWN_KEYS, IGNORED_KEYS, report)?;
     let name = context.scoped(short_name);
     // An image error is returned last, so that unknown keys in the rest of the service are still
     // found.
     let image = image(short_name, field, report);
     let image_name = image.as_deref().unwrap_or_default();
-    let mut spec = Object::new();
-    put(&mut spec, "Name", name.as_str());
     let mut labels = BTreeMap::from([
         (NAMESPACE_LABEL.to_owned(), context.stack.to_owned()),
         (IMAGE_LABEL.to_owned(), image_name.to_owned()),
@@ -151,195 +160,170 @@ pub fn convert_service(
         labels.extend(deploy_labels.labels()?);
     }
     labels.extend(devices::labels(field, report)?);
-    put(&mut spec, "Labels", json!(labels));
-    let task = child_object(&mut spec, "TaskTemplate");
-    let container = child_object(task, "ContainerSpec");
-    put(container, "Image", image_name);
-    convert_process_options(field, container)?;
-    convert_environment(field, container, context)?;
-    let mut labels = field.get("labels").map(|labels| labels.labels()).transpose()?.unwrap_or_default();
-    labels.insert(NAMESPACE_LABEL.to_owned(), context.stack.to_owned());
-    put(container, "Labels", json!(labels));
-    convert_name_resolution(field, container)?;
-    convert_kernel_options(field, container)?;
-    convert_healthcheck(field, container, report)?;
-    let mounts = mounts(field, declared, context, report)?;
-    if !mounts.is_empty() {
-        put(container, "Mounts", mounts);
-    }
-    convert_secrets_and_configs(field, declared, used, container, report)?;
-    if let Some(logging) = field.get("logging") {
-        logging.check_keys(&["driver", "options"], &[], report)?;
-        let options = logging.get("options").map(|options| options.labels()).transpose()?;
-        let driver = logging.get("driver").map(|driver| driver.text()).transpose()?;
-        put(task, "LogDriver", json!({ "Name": driver.unwrap_or_default(), "Options": options }));
-    }
-    put(task, "Networks", networks(short_name, field, declared, used, report)?);
+    let mut spec = ServiceSpec { name: Some(name.clone()), labels: Some(labels), ..ServiceSpec::default() };
+    let task = spec.task_mut();
+    task.container_spec = Some(container(image_name, field, declared, used, context, report)?);
+    task.log_driver = field.optional("logging", |logging| log_driver(logging, report))?;
+    task.networks = Some(networks(short_name, field, declared, used, report)?);
     let ports = ports(field, report)?;
     deploy::convert_deploy(field, &mut spec, report)?;
-    if !ports.is_empty() {
-        put(child_object(&mut spec, "EndpointSpec"), "Ports", ports.iter().map(Port::to_json).collect::<Vec<_>>());
-    }
+    spec.endpoint_spec.get_or_insert_default().ports = omit_empty(ports.iter().map(Port::to_config).collect());
     // A port without options must not overwrite options that `deploy.labels` sets for it.
-    ports.iter().filter(|port| port.options != PortOptions::default()).for_each(|port| port.put_options(&mut spec));
+    ports.iter().filter(|port| port.options != PortOptions::default()).for_each(|port| port.store_options(&mut spec));
     let depends_on = depends_on(field, report)?;
     image.map(|_| Service { short_name: short_name.to_owned(), name, spec, depends_on })
 }
 
+fn container(
+    image: &str,
+    field: &Field<'_>,
+    declared: &DeclaredResources<'_>,
+    used: &mut UsedResources,
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<ContainerSpec, ComposeError> {
+    let secret = |name, file| SecretReference { name: Some(name), file: Some(file), ..Default::default() };
+    let config = |name, file| ConfigReference { name: Some(name), file: Some(file), ..Default::default() };
+    Ok(ContainerSpec {
+        image: Some(image.to_owned()),
+        command: field.optional("entrypoint", command_arguments)?,
+        args: field.optional("command", command_arguments)?,
+        dir: field.optional("working_dir", Field::text)?,
+        user: field.optional("user", Field::text)?,
+        stop_signal: field.optional("stop_signal", Field::text)?,
+        hostname: field.optional("hostname", Field::text)?,
+        tty: field.optional("tty", Field::boolean)?,
+        open_stdin: field.optional("stdin_open", Field::boolean)?,
+        read_only: field.optional("read_only", Field::boolean)?,
+        init: field.optional("init", Field::boolean)?,
+        groups: field.optional("group_add", Field::texts)?,
+        stop_grace_period: field.optional("stop_grace_period", Field::nanos)?,
+        env: omit_empty(environment(field, context)?),
+        labels: Some(labels_with_namespace(field, context)?),
+        hosts: field.optional("extra_hosts", hosts)?,
+        dns_config: dns_config(field)?,
+        sysctls: field.optional("sysctls", Field::labels)?,
+        capability_add: field.optional("cap_add", capabilities)?,
+        capability_drop: field.optional("cap_drop", capabilities)?,
+        ulimits: field.optional("ulimits", ulimits)?,
+        oom_score_adj: field.optional("oom_score_adj", Field::parsed)?,
+        healthcheck: field.optional("healthcheck", |check| healthcheck(check, report))?,
+        mounts: omit_empty(mounts(field, declared, context, report)?),
+        secrets: omit_empty(file_references(
+            field,
+            FileKind::Secret,
+            declared.secrets,
+            &mut used.secrets,
+            report,
+            secret,
+        )?),
+        configs: omit_empty(file_references(
+            field,
+            FileKind::Config,
+            declared.configs,
+            &mut used.configs,
+            report,
+            config,
+        )?),
+        ..ContainerSpec::default()
+    })
+}
+
 /// Returns the arguments of a command. A string is split by shell rules, and a list is used
 /// unchanged.
-fn command_arguments(field: &Field<'_>) -> Result<Vec<String>, CliError> {
+fn command_arguments(field: &Field<'_>) -> Result<Vec<String>, ComposeError> {
     match field.value {
         Value::Array(_) => field.texts(),
         _ => Ok(field.parsed::<ShellWords>()?.0),
     }
 }
 
-fn convert_process_options(field: &Field<'_>, container: &mut Object) -> Result<(), CliError> {
-    for (key, name) in [("entrypoint", "Command"), ("command", "Args")] {
-        if let Some(command) = field.get(key) {
-            put(container, name, command_arguments(&command)?);
-        }
-    }
-    for (key, name) in
-        [("working_dir", "Dir"), ("user", "User"), ("stop_signal", "StopSignal"), ("hostname", "Hostname")]
-    {
-        if let Some(text) = field.get(key) {
-            put(container, name, text.text()?);
-        }
-    }
-    for (key, name) in [("tty", "TTY"), ("stdin_open", "OpenStdin"), ("read_only", "ReadOnly"), ("init", "Init")] {
-        if let Some(flag) = field.get(key) {
-            put(container, name, flag.boolean()?);
-        }
-    }
-    if let Some(groups) = field.get("group_add") {
-        put(container, "Groups", groups.texts()?);
-    }
-    if let Some(grace) = field.get("stop_grace_period") {
-        put(container, "StopGracePeriod", grace.parsed::<Nanos>()?.0);
-    }
-    Ok(())
-}
-
-/// Sets the container's environment. `environment` overrides `env_file`. A name without a value
+/// Returns the container's environment. `environment` overrides `env_file`. A name without a value
 /// takes its value from the interpolation variables.
-fn convert_environment(field: &Field<'_>, container: &mut Object, context: &Context<'_>) -> Result<(), CliError> {
+fn environment(field: &Field<'_>, context: &Context<'_>) -> Result<Vec<String>, ComposeError> {
     let mut environment: BTreeMap<String, Option<String>> = BTreeMap::new();
-    let entries = match field.get("env_file") {
-        Some(files) if files.value.is_array() => files.items()?,
-        Some(file) => vec![file],
-        None => Vec::new(),
-    };
-    for entry in entries {
+    for entry in field.one_or_many("env_file")? {
         let (name, required) = match entry.get("path") {
-            Some(path) => (path.text()?, entry.get("required").map(|r| r.boolean()).transpose()?.unwrap_or(true)),
+            Some(path) => (path.text()?, entry.optional("required", Field::boolean)?.unwrap_or(true)),
             None => (entry.text()?, true),
         };
         let path = context.path(&name);
         if !required && !path.exists() {
             continue;
         }
-        let text = read_text(&path).map_err(|error| entry.error(error.message()))?;
-        let variables = parse_env_file(&text, context.variables)
-            .map_err(|reason| entry.error(format!("{}: {reason}", path.display())))?;
+        let text = read_text(&path).map_err(|error| entry.error(error))?;
+        let variables = parse_env_file(&text, &path, context.variables).map_err(|error| entry.error(error))?;
         environment.extend(variables.into_iter().map(|(name, value)| (name, Some(value))));
     }
     if let Some(inline) = field.get("environment") {
         environment.extend(inline.pairs()?);
     }
     // A name that still has no value unsets the image's variable, as with `docker stack deploy`.
-    let lines: Vec<String> = environment
-        .into_iter()
-        .map(|(name, value)| match value.or_else(|| context.variables.get(&name).cloned()) {
-            Some(value) => format!("{name}={value}"),
-            None => name,
-        })
-        .collect();
-    if !lines.is_empty() {
-        put(container, "Env", lines);
-    }
-    Ok(())
+    let line = |(name, value): (String, Option<String>)| match value.as_ref().or(context.variables.get(&name)) {
+        Some(value) => format!("{name}={value}"),
+        None => name,
+    };
+    Ok(environment.into_iter().map(line).collect())
 }
 
-fn convert_name_resolution(field: &Field<'_>, container: &mut Object) -> Result<(), CliError> {
-    if let Some(hosts) = field.get("extra_hosts") {
-        let entries: Vec<(String, String)> = if hosts.value.is_object() {
-            hosts.labels()?.into_iter().collect()
-        } else {
-            let split = |text: &String| {
-                let pair = text.split_once('=').or_else(|| text.split_once(':'));
-                pair.map(|(name, ip)| (name.to_owned(), ip.to_owned()))
-                    .ok_or_else(|| hosts.error(format!("{text:?}: expected NAME:IP")))
-            };
-            hosts.texts()?.iter().map(split).collect::<Result<_, _>>()?
+/// Converts `extra_hosts` to lines of `/etc/hosts`.
+fn hosts(field: &Field<'_>) -> Result<Vec<String>, ComposeError> {
+    if field.value.is_object() {
+        return Ok(field.labels()?.iter().map(|(name, ip)| format!("{ip} {name}")).collect());
+    }
+    let line = |text: String| match text.split_once('=').or_else(|| text.split_once(':')) {
+        Some((name, ip)) => Ok(format!("{ip} {name}")),
+        None => Err(field.error(KeyError::InvalidHost(text))),
+    };
+    field.texts()?.into_iter().map(line).collect()
+}
+
+fn dns_config(field: &Field<'_>) -> Result<Option<DnsConfig>, ComposeError> {
+    let config = DnsConfig {
+        nameservers: field.optional("dns", Field::texts)?,
+        search: field.optional("dns_search", Field::texts)?,
+        options: field.optional("dns_opt", Field::texts)?,
+        ..DnsConfig::default()
+    };
+    Ok(omit_empty(config))
+}
+
+fn capabilities(list: &Field<'_>) -> Result<Vec<String>, ComposeError> {
+    list.texts()?.iter().map(|text| parse_capability(text).map_err(|reason| list.error(reason))).collect()
+}
+
+fn ulimits(field: &Field<'_>) -> Result<Vec<Ulimit>, ComposeError> {
+    let mut ulimits = Vec::new();
+    for (name, limit) in field.entries()? {
+        let text = match (limit.get("soft"), limit.get("hard")) {
+            (Some(soft), Some(hard)) => format!("{name}={}:{}", soft.text()?, hard.text()?),
+            _ => format!("{name}={}", limit.text()?),
         };
-        let lines: Vec<String> = entries.iter().map(|(name, ip)| format!("{ip} {name}")).collect();
-        put(container, "Hosts", lines);
+        ulimits.push(parse_ulimit(&text).map_err(|reason| limit.error(reason))?);
     }
-    for (key, name) in [("dns", "Nameservers"), ("dns_search", "Search"), ("dns_opt", "Options")] {
-        if let Some(list) = field.get(key) {
-            put(child_object(container, "DNSConfig"), name, list.texts()?);
-        }
-    }
-    Ok(())
+    Ok(ulimits)
 }
 
-fn convert_kernel_options(field: &Field<'_>, container: &mut Object) -> Result<(), CliError> {
-    if let Some(sysctls) = field.get("sysctls") {
-        put(container, "Sysctls", json!(sysctls.labels()?));
-    }
-    for (key, name) in [("cap_add", "CapabilityAdd"), ("cap_drop", "CapabilityDrop")] {
-        if let Some(list) = field.get(key) {
-            let parse = |text: &String| parse_capability(text).map_err(|reason| list.error(reason));
-            put(container, name, list.texts()?.iter().map(parse).collect::<Result<Vec<_>, _>>()?);
-        }
-    }
-    if let Some(limits) = field.get("ulimits") {
-        let mut list = Vec::new();
-        for (name, limit) in limits.entries()? {
-            let text = match (limit.get("soft"), limit.get("hard")) {
-                (Some(soft), Some(hard)) => format!("{name}={}:{}", soft.text()?, hard.text()?),
-                _ => format!("{name}={}", limit.text()?),
-            };
-            list.push(json!(parse_ulimit(&text).map_err(|reason| limit.error(reason))?));
-        }
-        put(container, "Ulimits", list);
-    }
-    if let Some(score) = field.get("oom_score_adj") {
-        put(container, "OomScoreAdj", score.parsed::<i64>()?);
-    }
-    Ok(())
-}
-
-fn convert_healthcheck(field: &Field<'_>, container: &mut Object, report: &mut LoadReport) -> Result<(), CliError> {
-    let Some(check) = field.get("healthcheck") else { return Ok(()) };
+fn healthcheck(check: &Field<'_>, report: &mut LoadReport) -> Result<HealthConfig, ComposeError> {
     let known = ["test", "interval", "timeout", "retries", "start_period", "start_interval", "disable"];
     check.check_keys(&known, &[], report)?;
-    let mut health = Object::new();
-    if check.get("disable").map(|disable| disable.boolean()).transpose()? == Some(true) {
-        put(&mut health, "Test", json!(["NONE"]));
-    } else if let Some(test) = check.get("test") {
-        match test.value {
-            Value::Array(_) => put(&mut health, "Test", test.texts()?),
-            _ => put(&mut health, "Test", json!(["CMD-SHELL", test.text()?])),
-        }
-    }
-    for (key, name) in [
-        ("interval", "Interval"),
-        ("timeout", "Timeout"),
-        ("start_period", "StartPeriod"),
-        ("start_interval", "StartInterval"),
-    ] {
-        if let Some(time) = check.get(key) {
-            put(&mut health, name, time.parsed::<Nanos>()?.0);
-        }
-    }
-    if let Some(retries) = check.get("retries") {
-        put(&mut health, "Retries", retries.number()?);
-    }
-    put(container, "Healthcheck", Value::Object(health));
-    Ok(())
+    let test = if check.optional("disable", Field::boolean)? == Some(true) {
+        Some(vec!["NONE".to_owned()])
+    } else {
+        check.optional("test", |test| match test.value {
+            Value::Array(_) => test.texts(),
+            _ => Ok(vec!["CMD-SHELL".to_owned(), test.text()?]),
+        })?
+    };
+    Ok(HealthConfig {
+        test,
+        interval: check.optional("interval", Field::nanos)?,
+        timeout: check.optional("timeout", Field::nanos)?,
+        start_period: check.optional("start_period", Field::nanos)?,
+        start_interval: check.optional("start_interval", Field::nanos)?,
+        retries: check.optional("retries", Field::number)?,
+        ..HealthConfig::default()
+    })
 }
 
 fn mounts(
@@ -347,63 +331,64 @@ fn mounts(
     declared: &DeclaredResources<'_>,
     context: &Context<'_>,
     report: &mut LoadReport,
-) -> Result<Vec<Value>, CliError> {
+) -> Result<Vec<Mount>, ComposeError> {
     let mut mounts = Vec::new();
-    for entry in field.get("volumes").map(|volumes| volumes.items()).transpose()?.unwrap_or_default() {
+    for entry in field.optional_items("volumes")? {
         mounts.push(mount(&entry, declared.volumes, context, report)?);
     }
-    let tmpfs_entries = match field.get("tmpfs") {
-        Some(list) if list.value.is_array() => list.items()?,
-        Some(entry) => vec![entry],
-        None => Vec::new(),
-    };
-    for entry in tmpfs_entries {
+    for entry in field.one_or_many("tmpfs")? {
         mounts.push(tmpfs(&entry)?);
     }
     Ok(mounts)
 }
 
-fn convert_secrets_and_configs(
+/// Converts the service's `secrets` or `configs`. `reference` builds one entry from the object's
+/// name in the cluster and its file in the container.
+fn file_references<T>(
     field: &Field<'_>,
-    declared: &DeclaredResources<'_>,
-    used: &mut UsedResources,
-    container: &mut Object,
+    kind: FileKind,
+    declared: &[FileObject],
+    used: &mut BTreeSet<String>,
     report: &mut LoadReport,
-) -> Result<(), CliError> {
-    let kinds = [
-        ("secrets", "Secrets", "SecretName", declared.secrets, &mut used.secrets),
-        ("configs", "Configs", "ConfigName", declared.configs, &mut used.configs),
-    ];
-    for (key, list, name_key, known, used) in kinds {
-        let mut refs = Vec::new();
-        for entry in field.get(key).map(|entries| entries.items()).transpose()?.unwrap_or_default() {
-            if entry.value.is_object() {
-                entry.check_keys(&["source", "target", "uid", "gid", "mode"], &[], report)?;
-            }
-            let text = |key: &str| entry.get(key).map(|value| value.text()).transpose();
-            let source = match entry.get("source") {
-                Some(source) => source.text()?,
-                None => entry.text()?,
-            };
-            let resource = known.iter().find(|object| object.short_name == source).ok_or_else(|| {
-                entry
-                    .error(format!("{source} is not defined"))
-                    .hint(format!("define it in the top-level {key} section"))
-            })?;
-            used.insert(source.clone());
-            let file = json!({
-                "Name": text("target")?.unwrap_or(source),
-                "UID": text("uid")?.unwrap_or_else(|| "0".to_owned()),
-                "GID": text("gid")?.unwrap_or_else(|| "0".to_owned()),
-                "Mode": entry.get("mode").map(|mode| mode.mode()).transpose()?.unwrap_or(0o444),
-            });
-            refs.push(json!({ "File": file, name_key: resource.name }));
+    reference: impl Fn(String, FileTarget) -> T,
+) -> Result<Vec<T>, ComposeError> {
+    let mut references = Vec::new();
+    for entry in field.optional_items(kind.plural())? {
+        if entry.value.is_object() {
+            entry.check_keys(&["source", "target", "uid", "gid", "mode"], &[], report)?;
         }
-        if !refs.is_empty() {
-            put(container, list, refs);
-        }
+        let source = match entry.get("source") {
+            Some(source) => source.text()?,
+            None => entry.text()?,
+        };
+        let Some(object) = declared.iter().find(|object| object.short_name == source) else {
+            return Err(entry.error(KeyError::UndefinedFile(kind, source)));
+        };
+        used.insert(source.clone());
+        let file = FileTarget {
+            name: Some(entry.optional("target", Field::text)?.unwrap_or(source)),
+            uid: Some(entry.optional("uid", Field::text)?.unwrap_or_else(|| "0".to_owned())),
+            gid: Some(entry.optional("gid", Field::text)?.unwrap_or_else(|| "0".to_owned())),
+            mode: Some(entry.optional("mode", Field::mode)?.unwrap_or(0o444)),
+            ..FileTarget::default()
+        };
+        references.push(reference(object.name.clone(), file));
     }
-    Ok(())
+    Ok(references)
+}
+
+fn log_driver(logging: &Field<'_>, report: &mut LoadReport) -> Result<Driver, ComposeError> {
+    logging.check_keys(&["driver", "options"], &[], report)?;
+    let mut driver = Driver {
+        options: logging.optional("options", Field::labels)?,
+        name: Some(logging.optional("driver", Field::text)?.unwrap_or_default()),
+        ..Driver::default()
+    };
+    if driver.options.is_none() {
+        // Stored specs have an explicit null here. Omitting it would change the spec's text.
+        driver.extra.insert("Options".to_owned(), Value::Null);
+    }
+    Ok(driver)
 }
 
 fn networks(
@@ -412,10 +397,15 @@ fn networks(
     declared: &DeclaredResources<'_>,
     used: &mut UsedResources,
     report: &mut LoadReport,
-) -> Result<Vec<Value>, CliError> {
-    match field.get("network_mode").map(|mode| mode.text()).transpose()?.as_deref() {
-        Some(HOST_NETWORK) if field.get("networks").is_none() => return Ok(vec![json!({ "Target": HOST_NETWORK })]),
-        Some(HOST_NETWORK) => return Err(field.error("network_mode: host cannot be combined with networks")),
+) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
+    let attachment = |target: &str, aliases| NetworkAttachmentConfig {
+        target: Some(target.to_owned()),
+        aliases,
+        ..Default::default()
+    };
+    match field.optional("network_mode", Field::text)?.as_deref() {
+        Some(HOST_NETWORK) if field.get("networks").is_none() => return Ok(vec![attachment(HOST_NETWORK, None)]),
+        Some(HOST_NETWORK) => return Err(field.error(KeyError::HostModeWithNetworks)),
         Some(_) => report.ignored.push(format!("{}.network_mode", field.path)),
         None => {}
     }
@@ -434,7 +424,7 @@ fn networks(
                         &["ipv4_address", "ipv6_address", "priority", "link_local_ips"],
                         report,
                     )?;
-                    aliases = network.get("aliases").map(|aliases| aliases.texts()).transpose()?.unwrap_or_default();
+                    aliases = network.optional("aliases", Field::texts)?.unwrap_or_default();
                 }
                 attachments.push((name.to_owned(), aliases));
             }
@@ -442,11 +432,9 @@ fn networks(
     }
     let mut networks = Vec::new();
     for (name, mut aliases) in attachments {
-        let resource = declared.networks.iter().find(|network| network.short_name == name).ok_or_else(|| {
-            field
-                .error(format!("undefined network {name}"))
-                .hint(format!("define it at the top level: networks: {{{name}: {{}}}}"))
-        })?;
+        let Some(resource) = declared.networks.iter().find(|network| network.short_name == name) else {
+            return Err(field.error(KeyError::UndefinedNetwork(name)));
+        };
         used.networks.insert(name);
         if resource.name != HOST_NETWORK {
             aliases.push(short_name.to_owned());
@@ -456,12 +444,12 @@ fn networks(
     // Use Docker's order, so that `docker stack deploy` and `peer stack deploy` produce the same
     // spec.
     networks.sort();
-    Ok(networks.into_iter().map(|(name, aliases)| json!({ "Target": name, "Aliases": aliases })).collect())
+    Ok(networks.into_iter().map(|(name, aliases)| attachment(name, Some(aliases))).collect())
 }
 
-fn ports(field: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>, CliError> {
+fn ports(field: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>, ComposeError> {
     let mut ports = Vec::new();
-    for entry in field.get("ports").map(|ports| ports.items()).transpose()?.unwrap_or_default() {
+    for entry in field.optional_items("ports")? {
         let text = if entry.value.is_object() {
             entry.check_keys(
                 &["target", "published", "protocol", "mode"],
@@ -478,7 +466,7 @@ fn ports(field: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>, CliErr
         } else {
             entry.text()?
         };
-        let parsed: Ports = text.parse().map_err(|reason| entry.error(reason))?;
+        let parsed = text.parse::<Ports>().map_err(|reason| entry.error(reason))?;
         ports.extend(parsed.0);
     }
     Ok(ports)
@@ -486,7 +474,7 @@ fn ports(field: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Port>, CliErr
 
 const CONDITIONS: [&str; 3] = ["service_started", "service_healthy", "service_completed_successfully"];
 
-fn depends_on(field: &Field<'_>, report: &mut LoadReport) -> Result<BTreeSet<String>, CliError> {
+fn depends_on(field: &Field<'_>, report: &mut LoadReport) -> Result<BTreeSet<String>, ComposeError> {
     match field.get("depends_on") {
         None => Ok(BTreeSet::new()),
         Some(map) if map.value.is_object() => {
@@ -498,7 +486,7 @@ fn depends_on(field: &Field<'_>, report: &mut LoadReport) -> Result<BTreeSet<Str
                     if let Some(condition) = dependency.get("condition")
                         && !CONDITIONS.contains(&condition.text()?.as_str())
                     {
-                        return Err(condition.error(format!("expected one of {}", CONDITIONS.join(", "))));
+                        return Err(condition.error(KeyError::InvalidCondition));
                     }
                 }
             }

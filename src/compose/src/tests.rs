@@ -1,7 +1,9 @@
 //! Tests of the Compose file loader.
-use super::*;
-use crate::json::str_at;
-use serde_json::json;
+
+use crate::document::parse;
+use crate::{LoadError, LoadOptions, Stack, Variables, load};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
 
 struct TestFiles(tempfile::TempDir);
 
@@ -12,11 +14,11 @@ impl TestFiles {
         Self(dir)
     }
 
-    fn load(&self, names: &[&str]) -> Result<Stack, CliError> {
+    fn load(&self, names: &[&str]) -> Result<Stack, LoadError> {
         self.load_with(names, &[])
     }
 
-    fn load_with(&self, names: &[&str], profiles: &[&str]) -> Result<Stack, CliError> {
+    fn load_with(&self, names: &[&str], profiles: &[&str]) -> Result<Stack, LoadError> {
         let files: Vec<PathBuf> = names.iter().map(|name| self.0.path().join(name)).collect();
         let profiles: Vec<String> = profiles.iter().map(|p| (*p).to_owned()).collect();
         let environment = Variables::from([("HOME".to_owned(), "/home/ann".to_owned())]);
@@ -25,7 +27,7 @@ impl TestFiles {
 }
 
 fn spec(stack: &Stack, short_name: &str) -> Value {
-    Value::Object(stack.services.iter().find(|service| service.short_name == short_name).unwrap().spec.clone())
+    json!(stack.services.iter().find(|service| service.short_name == short_name).unwrap().spec)
 }
 
 const FULL_COMPOSE_FILE: &str = r#"
@@ -104,7 +106,7 @@ fn full_file_converts_like_docker_stack() {
     let site = files.0.path().join("./site").display().to_string();
     assert_eq!(container["Mounts"][0]["Source"], "st_data");
     assert_eq!(container["Mounts"][0]["VolumeOptions"]["DriverConfig"]["Name"], "local");
-    assert_eq!(Path::new(str_at(&container["Mounts"][1], "/Source")), std::path::absolute(site).unwrap());
+    assert_eq!(Path::new(container["Mounts"][1]["Source"].as_str().unwrap()), std::path::absolute(site).unwrap());
     assert_eq!(container["Mounts"][2]["TmpfsOptions"]["SizeBytes"], 64 << 20);
     assert_eq!(web["TaskTemplate"]["LogDriver"], json!({ "Name": "json-file", "Options": { "max-size": "10m" } }));
     assert_eq!(web["TaskTemplate"]["Networks"], json!([{ "Target": "st_front", "Aliases": ["www", "web"] }]));
@@ -134,14 +136,14 @@ fn all_unknown_keys_are_reported_in_one_error() {
     )]);
     let error = files.load(&["c.yml"]).unwrap_err();
     assert_eq!(
-        error.message(),
+        error.to_string(),
         "servics: unknown key; did you mean services?\n\
-         error: services.a.colour: unknown key\n\
-         error: services.a.imagge: unknown key; did you mean image?\n\
-         error: services.a.healthcheck.tset: unknown key; did you mean test?\n\
-         error: services.a.deploy.replcas: unknown key; did you mean replicas?"
+         services.a.colour: unknown key\n\
+         services.a.imagge: unknown key; did you mean image?\n\
+         services.a.healthcheck.tset: unknown key; did you mean test?\n\
+         services.a.deploy.replcas: unknown key; did you mean replicas?"
     );
-    assert_eq!(error.hint_text(), Some("correct them, remove them, or prefix them with x-"));
+    assert_eq!(error.hint().as_deref(), Some("correct them, remove them, or prefix them with x-"));
 }
 
 /// Regression test: both `imag:` and `build:` were reported as a missing image.
@@ -149,15 +151,15 @@ fn all_unknown_keys_are_reported_in_one_error() {
 fn misspelled_key_is_reported_instead_of_missing_value() {
     let load = |file: &str| TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
     let error = load("services: {web: {imag: nginx}}");
-    assert_eq!(error.message(), "services.web.imag: unknown key; did you mean image?");
-    assert_eq!(error.hint_text(), Some("correct it, remove it, or prefix it with x-"));
+    assert_eq!(error.to_string(), "services.web.imag: unknown key; did you mean image?");
+    assert_eq!(error.hint().as_deref(), Some("correct it, remove it, or prefix it with x-"));
     let error = load("services: {web: {image: nginx, imag: }}");
-    assert!(error.message().starts_with("services.web.imag: unknown key"), "{error}");
+    assert!(error.to_string().starts_with("services.web.imag: unknown key"), "{error}");
     let error = load("service: {web: {image: nginx}}");
-    assert_eq!(error.message(), "service: unknown key; did you mean services?");
+    assert_eq!(error.to_string(), "service: unknown key; did you mean services?");
     let error = load("services: {web: {build: .}}");
-    assert_eq!(error.message(), "services.web.build: not supported: a cluster runs images from a registry");
-    assert!(error.hint_text().unwrap().ends_with("then set image: REGISTRY/web"), "{error:?}");
+    assert_eq!(error.to_string(), "services.web.build: not supported: a cluster runs images from a registry");
+    assert!(error.hint().unwrap().ends_with("then set image: REGISTRY/web"), "{error:?}");
 }
 
 #[test]
@@ -166,7 +168,7 @@ fn yaml_error_shows_file_line_and_column() {
         [("services:\n  web:\n    image: x\n   ports: [1]\n", "4"), ("a: 1\na: 2\n", "2"), ("services: [", "1")]
     {
         let files = TestFiles::new(&[("c.yml", file)]);
-        let error = files.load(&["c.yml"]).unwrap_err().message().to_owned();
+        let error = files.load(&["c.yml"]).unwrap_err().to_string();
         let expected = format!("{}:{line}:", files.0.path().join("c.yml").display());
         let rest = error.strip_prefix(&expected).unwrap_or_else(|| panic!("{error}"));
         assert!(rest.starts_with(|c: char| c.is_ascii_digit()) && rest.len() > 10, "{error}");
@@ -252,7 +254,7 @@ fn profiles_select_services() {
     assert_eq!(files.load(&["c.yml"]).unwrap().services.len(), 1);
     assert_eq!(files.load_with(&["c.yml"], &["debug"]).unwrap().services.len(), 2);
     let files = TestFiles::new(&[("c.yml", "services: {b: {image: y, profiles: [debug]}}")]);
-    assert!(files.load(&["c.yml"]).unwrap_err().message().contains("no service"));
+    assert!(files.load(&["c.yml"]).unwrap_err().to_string().contains("no service"));
 }
 
 #[test]
@@ -278,7 +280,7 @@ fn invalid_value_error_includes_key_path() {
         ("services: [", "c.yml"),
     ] {
         let error = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
-        assert!(error.message().contains(expected), "{file}: {error}");
+        assert!(error.to_string().contains(expected), "{file}: {error}");
     }
     // The parser must reject exponentially nested aliases ("billion laughs").
     let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x]\n".to_owned();
@@ -319,7 +321,7 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
     assert_eq!(cam["TaskTemplate"]["Networks"], json!([{ "Target": "host" }]));
     assert_eq!(model["Labels"]["peer.gpus"], "2");
     assert_eq!(model["TaskTemplate"]["Networks"], json!([{ "Target": "host", "Aliases": [] }]));
-    assert_eq!(stack.configs[0].content.as_ref().unwrap().templating(), json!({ "Name": "golang" }));
+    assert_eq!(stack.configs[0].content.as_ref().unwrap().template_driver.as_deref(), Some("golang"));
     for (service, expected) in [
         ("devices: [fuse]", "devices[0]: device \"fuse\": expected absolute paths"),
         ("gpus: some", "gpus: GPUs \"some\": expected all"),
@@ -329,6 +331,6 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
     ] {
         let file = format!("services: {{ a: {{ image: x, {service} }} }}");
         let error = TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"]).unwrap_err();
-        assert!(error.message().contains(expected), "{service}: {}", error.message());
+        assert!(error.to_string().contains(expected), "{service}: {error}");
     }
 }

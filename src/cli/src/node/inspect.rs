@@ -5,10 +5,11 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
-use crate::units::{capitalize, format_size, format_timestamp};
+use crate::units::{capitalize, format_timestamp};
 use clap::Args;
 use jiff::Timestamp;
 use peer_api_types::{Node, NodeDescription, StringMap, TlsInfo};
+use peer_model::units::format_size;
 use std::collections::BTreeMap;
 
 const EXAMPLES: &str = "\

@@ -15,10 +15,11 @@ use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::encode_filters;
 use super::task_error;
-use super::units::{self, Nanos};
+use super::units;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
 use display::{OVERALL_LINE, ProgressDisplay};
 use peer_api_types::{Node, Revision, Service, Task, UpdateState, UpdateStatus};
+use peer_model::units::Nanos;
 use std::time::{Duration, Instant};
 
 /// Default time between two polls.

@@ -9,13 +9,12 @@ mod inspect;
 pub mod list;
 mod logs;
 mod mounts;
-pub mod ports;
 mod references;
 mod revision_summary;
 #[cfg(test)]
 mod tests;
 mod update;
-pub mod values;
+mod values;
 
 #[cfg(test)]
 pub use error_paths::fields_with_flags;
@@ -384,12 +383,6 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
         }
     }
     combine_errors(errors)
-}
-
-/// Prints the warnings of a response. Returns true if the write is pending until a quorum is
-/// available.
-pub fn print_warnings(response: &serde_json::Value, console: &mut Console) -> bool {
-    console.print_warnings(&serde_json::from_value(response.clone()).unwrap_or_default())
 }
 
 /// Waits for the service to converge, unless `--detach` is set. If the write is pending, returns an

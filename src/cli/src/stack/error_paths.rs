@@ -5,10 +5,9 @@
 use crate::client::ApiError;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::json::strings_at;
 use crate::service::{last_field_name, lookup_field};
+use peer_api_types::{NetworkCreateResponse, WarningCode, Warnings};
 use peer_model::spec::LOCAL_NETWORKS_WARNING;
-use serde_json::Value;
 
 /// Maps a `ServiceSpec` path to the key within a Compose service.
 ///
@@ -92,9 +91,8 @@ const COMPOSE_KEYS: [(&str, &str); 75] = [
     ("EndpointSpec.Mode", "deploy.endpoint_mode"),
 ];
 
-/// Rewrites a `PATH: reason` message to use the Compose key. Returns `None` if the path has no key.
-fn translate_message(message: &str, service: &str) -> Option<String> {
-    let (field, reason) = message.split_once(": ")?;
+/// Returns `<key path>: <reason>` for a message about `field`, or `None` if the field has no key.
+fn message_with_key((field, reason): (&str, &str), service: &str) -> Option<String> {
     let (key, rest) = lookup_field(&COMPOSE_KEYS, field)?;
     let (index, subpath) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((index, subpath)) => (Some(index), subpath),
@@ -128,9 +126,8 @@ fn long_syntax_key(part: &str, subpath: &str) -> String {
 /// Converts an API error about a service, using Compose keys where possible.
 pub fn service_error(error: ApiError, service: &str) -> CliError {
     let ApiError::Rejected { status: 400 | 501, body } = &error else { return error.into() };
-    let message = &body.message;
-    match translate_message(message, service) {
-        Some(translated) => CliError::new(translated),
+    match body.field_and_reason().and_then(|parts| message_with_key(parts, service)) {
+        Some(message) => CliError::new(message),
         None => error.into(),
     }
 }
@@ -139,41 +136,57 @@ pub fn service_error(error: ApiError, service: &str) -> CliError {
 /// `networks.front`.
 pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
     let ApiError::Rejected { status: 400 | 501, body } = &error else { return error.into() };
-    let message = &body.message;
-    match message.strip_prefix("Driver: ") {
-        Some(reason) => CliError::new(format!("{key_path}.driver: {reason}")),
-        None => CliError::new(format!("{key_path}: {message}")),
+    match body.field_and_reason() {
+        Some(("Driver", reason)) => CliError::new(format!("{key_path}.driver: {reason}")),
+        _ => CliError::new(format!("{key_path}: {}", body.message)),
     }
 }
 
-/// Prints the warnings of a response with Compose keys. Returns true if the write is pending
+/// Prints the warnings about a service with Compose keys. Returns true if the write is pending
 /// without a quorum.
-pub fn print_warnings(response: &Value, service: &str, console: &mut Console) -> bool {
-    let warnings = strings_at(response, "/Warnings");
-    for warning in &warnings {
-        let translated = translate_message(warning, service);
-        print_warning(translated.as_deref().unwrap_or(warning), console);
+pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console) -> bool {
+    for warning in warnings.to_vec() {
+        if warning.code == WarningCode::NetworksAreLocal {
+            print_network_notice(console);
+        } else {
+            let translated = warning.field_and_reason().and_then(|parts| message_with_key(parts, service));
+            console.warn(&translated.unwrap_or(warning.message));
+        }
     }
-    warnings.iter().any(|warning| warning.starts_with("pending:"))
+    warnings.is_pending()
 }
 
-/// Prints a warning. The general notice about networks is printed only once, although the agent
-/// repeats it for every network and service.
-pub fn print_warning(warning: &str, console: &mut Console) {
-    let Some(prefix) = warning.strip_suffix(LOCAL_NETWORKS_WARNING) else { return console.warn(warning) };
-    let specific = prefix.strip_suffix("; ").unwrap_or_default();
-    if !specific.is_empty() {
-        console.warn(specific);
+/// Prints the warnings about a new network.
+pub fn print_network_warnings(response: &NetworkCreateResponse, console: &mut Console) {
+    let (notices, specific): (Vec<_>, Vec<_>) =
+        response.peer_warnings.iter().partition(|warning| warning.code == WarningCode::NetworksAreLocal);
+    let specific: Vec<&str> = specific.iter().map(|warning| warning.message.as_str()).collect();
+    let text = if notices.is_empty() { &response.warning } else { &specific.join("; ") };
+    if !text.is_empty() {
+        console.warn(text);
     }
+    if !notices.is_empty() {
+        print_network_notice(console);
+    }
+}
+
+/// Prints the general notice about networks only once, although the agent repeats it for every
+/// network and service.
+fn print_network_notice(console: &mut Console) {
     console.warn_once(&format!("networks: {LOCAL_NETWORKS_WARNING}"));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stack::compose::{LoadOptions, Variables, load};
     use crate::testing::console;
-    use serde_json::json;
+    use peer_api_types::{ErrorBody, ErrorCode, Warning};
+    use peer_compose::{LoadOptions, Variables, load};
+    use serde_json::{Value, json};
+
+    fn translate_message(message: &str, service: &str) -> Option<String> {
+        message_with_key(message.split_once(": ")?, service)
+    }
 
     #[test]
     fn table_keys_are_valid_and_not_shadowed() {
@@ -229,7 +242,12 @@ mod tests {
             assert_eq!(translate_message(message, "web"), None, "{message}");
         }
         let rejection = |status: u16, message: &str| {
-            ApiError::rejected(status, peer_api_types::ErrorBody { message: message.to_owned(), ..Default::default() })
+            let code = ErrorCode::from_status(status);
+            let body = match message.split_once(": ") {
+                Some((field, reason)) => ErrorBody::for_field(code, field, reason),
+                None => ErrorBody::new(code, message),
+            };
+            ApiError::rejected(status, body)
         };
         assert_eq!(service_error(rejection(400, "Mode: no"), "web").message(), "services.web.deploy.mode: no");
         assert_eq!(service_error(rejection(503, "Mode: no"), "web").message(), "Mode: no");
@@ -244,13 +262,22 @@ mod tests {
     #[test]
     fn network_notice_is_printed_once() {
         let (mut console, _, err) = console(false);
-        print_warning(&format!("pending: no majority; {LOCAL_NETWORKS_WARNING}"), &mut console);
-        let service_response = json!({ "Warnings": [
-            format!("TaskTemplate.Networks: {LOCAL_NETWORKS_WARNING}"),
-            "TaskTemplate.Placement.MaxReplicas: has no effect",
-        ] });
-        assert!(!print_warnings(&service_response, "web", &mut console));
-        assert!(print_warnings(&json!({ "Warnings": ["pending: x"] }), "web", &mut console));
+        let network_response = NetworkCreateResponse {
+            warning: format!("pending: no majority; {LOCAL_NETWORKS_WARNING}"),
+            peer_warnings: vec![
+                Warning::new(WarningCode::Pending, "pending: no majority"),
+                Warning::new(WarningCode::NetworksAreLocal, LOCAL_NETWORKS_WARNING),
+            ],
+            ..NetworkCreateResponse::default()
+        };
+        print_network_warnings(&network_response, &mut console);
+        let service_warnings = Warnings::new(vec![
+            Warning::for_field(WarningCode::NetworksAreLocal, "TaskTemplate.Networks", LOCAL_NETWORKS_WARNING),
+            Warning::for_field(WarningCode::NoEffect, "TaskTemplate.Placement.MaxReplicas", "has no effect"),
+        ]);
+        assert!(!print_warnings(&service_warnings, "web", &mut console));
+        let pending = Warnings::new(vec![Warning::new(WarningCode::Pending, "pending: x")]);
+        assert!(print_warnings(&pending, "web", &mut console));
         assert_eq!(
             err.text(),
             format!(

@@ -1,31 +1,26 @@
 //! `peer stack`: deploys Compose files to the cluster.
 //!
 //! Names and labels match `docker stack`, so each tool sees the other's stacks. The client parses
-//! the files ([`compose`]), deploys the services in dependency order and shows their combined
+//! the files ([`peer_compose`]), deploys the services in dependency order and shows their combined
 //! progress. It can also roll back a whole deploy.
 
 mod apply;
-#[path = "../../../compose/src/load.rs"]
-pub mod compose;
 mod diff;
 mod error_paths;
 mod rollback;
 
-pub use apply::DEPLOY_STAMP_LABEL;
-
 use super::client::{Client, escaped, no_such, service_path, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
-use super::json::{items, str_at, string_pairs_at, u64_at};
 use super::list::{self, ListArgs, Row};
 use super::progress::{self, Operation, WaitOptions, WaitTarget};
-use super::service::{self, print_warnings};
+use super::service;
 use super::table::natural_cmp;
 use super::tasks;
-use super::units::Nanos;
 use clap::{Args, Subcommand, ValueEnum};
-use compose::{LoadOptions, NAMESPACE_LABEL, Stack};
-use serde_json::Value;
+use peer_api_types::{EmptyResponse, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse};
+use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
+use peer_model::units::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -197,13 +192,17 @@ pub struct RmArgs {
     detach: bool,
 }
 
-fn parse_stack_name(text: &str) -> Result<String, String> {
+/// The name of a stack is too long or has invalid characters.
+#[derive(Debug, thiserror::Error)]
+#[error("expected at most 48 letters, digits, hyphens, underscores and dots, starting with a letter or digit")]
+struct InvalidStackName;
+
+fn parse_stack_name(text: &str) -> Result<String, InvalidStackName> {
     let valid_chars = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     if valid_chars && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 48 {
         return Ok(text.to_owned());
     }
-    Err("expected at most 48 letters, digits, hyphens, underscores and dots, starting with a letter or digit"
-        .to_owned())
+    Err(InvalidStackName)
 }
 
 /// Runs a `peer stack` subcommand.
@@ -241,22 +240,37 @@ impl ComposeArgs {
                 .collect(),
             env_files: &self.env_file,
         };
-        let stack = compose::load(&options)?;
+        let stack = peer_compose::load(&options)?;
         stack.warnings.iter().for_each(|warning| console.warn(warning));
         Ok(stack)
     }
 }
 
+impl From<LoadError> for CliError {
+    fn from(error: LoadError) -> Self {
+        let errors = error.errors().iter().map(|error| Self::new(error.to_string())).collect();
+        let combined = combine_errors(errors).err().unwrap_or_else(Self::silent);
+        match error.hint() {
+            Some(hint) => combined.hint(hint),
+            None => combined,
+        }
+    }
+}
+
+/// Adds one filter to an API path.
+fn with_filter(path: &str, key: &str, value: &str) -> String {
+    with_query(path, &[("filters", &list::encode_filters(&[(key, value)]).unwrap_or_default())])
+}
+
 /// Adds a filter for the objects of one stack to an API path.
 fn with_stack_filter(path: &str, stack: &str) -> String {
-    let filters = serde_json::json!({ "label": { format!("{NAMESPACE_LABEL}={stack}"): true } }).to_string();
-    with_query(path, &[("filters", &filters)])
+    with_filter(path, "label", &format!("{NAMESPACE_LABEL}={stack}"))
 }
 
 /// Returns the stack's deployed services by name.
-async fn deployed_services(stack: &str, client: &Client) -> Result<BTreeMap<String, Value>, CliError> {
-    let response = client.get(&with_stack_filter("/services", stack)).await?;
-    Ok(items(&response).iter().map(|service| (str_at(service, "/Spec/Name").to_owned(), service.clone())).collect())
+async fn deployed_services(stack: &str, client: &Client) -> Result<BTreeMap<String, Service>, CliError> {
+    let services: Vec<Service> = client.get_as(&with_stack_filter("/services", stack)).await?;
+    Ok(services.into_iter().map(|service| (service.name().to_owned(), service)).collect())
 }
 
 async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -305,10 +319,10 @@ async fn apply_stack(
     // whose published port is needed by another service: it is removed first.
     let desired_names: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
     let obsolete = old_services.iter().filter(|(name, _)| args.prune && !desired_names.contains(name));
-    let desired_ports: BTreeSet<(String, u64)> =
-        stack.services.iter().flat_map(|service| published_ports(&Value::Object(service.spec.clone()), "")).collect();
+    let desired_ports: BTreeSet<(&str, u16)> =
+        stack.services.iter().flat_map(|service| published_ports(&service.spec)).collect();
     let (prune_first, prune_last): (Vec<_>, Vec<_>) = obsolete
-        .partition(|(_, service)| published_ports(service, "/Spec").iter().any(|port| desired_ports.contains(port)));
+        .partition(|(_, service)| published_ports(&service.spec).iter().any(|port| desired_ports.contains(port)));
     prune(&prune_first, client, console).await?;
     let stamp = now.to_string();
     let mut deployed: Vec<apply::DeployedService> = Vec::new();
@@ -332,17 +346,17 @@ async fn apply_stack(
 /// Orders the services so that each comes after its dependencies and after any service that
 /// releases a port that it needs.
 fn deploy_order<'a>(
-    services: &'a [compose::Service],
-    old_services: &BTreeMap<String, Value>,
-) -> Vec<&'a compose::Service> {
-    let mut remaining: Vec<&compose::Service> = services.iter().collect();
+    services: &'a [peer_compose::Service],
+    old_services: &BTreeMap<String, Service>,
+) -> Vec<&'a peer_compose::Service> {
+    let mut remaining: Vec<&peer_compose::Service> = services.iter().collect();
     let mut ordered = Vec::new();
     while !remaining.is_empty() {
-        let is_unblocked = |service: &&compose::Service| {
-            let desired_ports = published_ports(&Value::Object(service.spec.clone()), "");
+        let is_unblocked = |service: &&peer_compose::Service| {
+            let desired_ports = published_ports(&service.spec);
             let holds_desired_port =
-                |old: &Value| published_ports(old, "/Spec").iter().any(|port| desired_ports.contains(port));
-            let must_precede = |other: &compose::Service| {
+                |old: &Service| published_ports(&old.spec).iter().any(|port| desired_ports.contains(port));
+            let must_precede = |other: &peer_compose::Service| {
                 service.depends_on.contains(&other.short_name)
                     || old_services.get(&other.name).is_some_and(holds_desired_port)
             };
@@ -355,21 +369,22 @@ fn deploy_order<'a>(
     ordered
 }
 
-async fn prune(services: &[(&String, &Value)], client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn prune(services: &[(&String, &Service)], client: &Client, console: &mut Console) -> Result<(), CliError> {
     for (name, service) in services {
         console.line(&format!("Removing service {name}"))?;
-        let response = client.delete(&service_path(str_at(service, "/ID"))).await?;
-        print_warnings(&response, console);
+        let response: UpdateResponse = client.delete_as(&service_path(&service.id)).await?;
+        console.print_warnings(&response.warnings);
     }
     Ok(())
 }
 
-/// Returns the protocol and number of each published port. `spec_pointer` is the JSON pointer to
-/// the spec within `service`.
-fn published_ports(service: &Value, spec_pointer: &str) -> Vec<(String, u64)> {
-    let ports = service.pointer(&format!("{spec_pointer}/EndpointSpec/Ports")).map(items).unwrap_or_default();
-    let port = |port: &Value| (str_at(port, "/Protocol").to_owned(), u64_at(port, "/PublishedPort"));
-    ports.iter().map(port).filter(|(_, number)| *number != 0).collect()
+/// Returns the protocol and number of each published port.
+fn published_ports(spec: &ServiceSpec) -> Vec<(&str, u16)> {
+    spec.ports()
+        .iter()
+        .map(|port| (port.protocol_name(), port.published()))
+        .filter(|(_, number)| *number != 0)
+        .collect()
 }
 
 async fn wait(
@@ -402,13 +417,10 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
         return Err(CliError::usage(format!("--filter {key}: stacks can only be filtered by name, such as name=web")));
     }
     let names: Vec<&String> = args.list.filter.iter().map(|(_, name)| name).collect();
-    let filters = serde_json::json!({ "label": { NAMESPACE_LABEL: true } }).to_string();
-    let response = client.get(&with_query("/services", &[("filters", &filters)])).await?;
+    let services: Vec<Service> = client.get_as(&with_filter("/services", "label", NAMESPACE_LABEL)).await?;
     let mut stacks: BTreeMap<&str, usize> = BTreeMap::new();
-    for service in items(&response) {
-        let labels = string_pairs_at(service, "/Spec/Labels");
-        let stack = labels.iter().find(|(key, _)| *key == NAMESPACE_LABEL).map_or("", |(_, stack)| stack);
-        *stacks.entry(stack).or_default() += 1;
+    for service in &services {
+        *stacks.entry(service.spec.label(NAMESPACE_LABEL).unwrap_or_default()).or_default() += 1;
     }
     // Names match by prefix, as in `service ls`.
     let matches_filter = |stack: &str| names.is_empty() || names.iter().any(|name| stack.starts_with(name.as_str()));
@@ -429,7 +441,7 @@ async fn ps(args: &PsArgs, client: &Client, console: &mut Console) -> Result<(),
     if services.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
-    let ids: Vec<String> = services.values().map(|service| str_at(service, "/ID").to_owned()).collect();
+    let ids: Vec<String> = services.values().map(|service| service.id.clone()).collect();
     tasks::print_tasks(&args.tasks, "service", &ids, client, console).await
 }
 
@@ -445,18 +457,11 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
     let mut errors = Vec::new();
     for stack in &args.stacks {
         let mut found = false;
-        for (kind, list) in
-            [("service", "/services"), ("secret", "/secrets"), ("config", "/configs"), ("network", "/networks")]
-        {
-            let response = client.get(&with_stack_filter(list, stack)).await?;
-            for object in items(&response) {
-                let (id, name) = match kind {
-                    "network" => (str_at(object, "/Id"), str_at(object, "/Name")),
-                    _ => (str_at(object, "/ID"), str_at(object, "/Spec/Name")),
-                };
+        for kind in [ResourceKind::Service, ResourceKind::Secret, ResourceKind::Config, ResourceKind::Network] {
+            for (id, name) in ids_and_names(&kind, stack, client).await? {
                 found = true;
                 console.line(&format!("Removing {kind} {name}"))?;
-                if let Err(error) = client.delete(&format!("{list}/{}", escaped(id))).await {
+                if let Err(error) = client.delete_as::<EmptyResponse>(&format!("/{kind}s/{}", escaped(&id))).await {
                     errors.push(CliError::from(error));
                 }
             }
@@ -468,23 +473,65 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
     combine_errors(errors)
 }
 
+/// Returns the id and name of each of the stack's services, networks, secrets or configs.
+async fn ids_and_names(kind: &ResourceKind, stack: &str, client: &Client) -> Result<Vec<(String, String)>, CliError> {
+    let path = with_stack_filter(&format!("/{kind}s"), stack);
+    Ok(match kind {
+        ResourceKind::Service => {
+            let services: Vec<Service> = client.get_as(&path).await?;
+            services.iter().map(|service| (service.id.clone(), service.name().to_owned())).collect()
+        }
+        ResourceKind::Network => {
+            let networks: Vec<Network> = client.get_as(&path).await?;
+            networks.into_iter().map(|network| (network.id, network.name)).collect()
+        }
+        _ => {
+            let objects: Vec<Object> = client.get_as(&path).await?;
+            objects.iter().map(|object| (object.id.clone(), object.name().to_owned())).collect()
+        }
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{console, typed};
     use serde_json::json;
 
     #[test]
+    fn load_errors_are_combined_with_one_hint() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("c.yml");
+        std::fs::write(&file, "services: {a: {image: x, imagge: y, colour: red}}").unwrap();
+        let args = ComposeArgs {
+            files: vec![file],
+            profile: Vec::new(),
+            env_file: Vec::new(),
+            resolve_image: ResolveImage::Never,
+            with_registry_auth: false,
+            stack: "st".to_owned(),
+        };
+        let error = args.load(&mut console(false).0).unwrap_err();
+        assert_eq!(
+            error.message(),
+            "services.a.colour: unknown key\nerror: services.a.imagge: unknown key; did you mean image?"
+        );
+        assert_eq!(error.hint_text(), Some("correct them, remove them, or prefix them with x-"));
+    }
+
+    #[test]
     fn service_releasing_port_is_deployed_first() {
-        let service = |name: &str, port: u16, dependencies: &[&str]| compose::Service {
+        let service = |name: &str, port: u16, dependencies: &[&str]| peer_compose::Service {
             short_name: name.to_owned(),
             name: name.to_owned(),
-            spec: ports(port).as_object().cloned().unwrap_or_default(),
+            spec: ports(port),
             depends_on: dependencies.iter().map(|name| (*name).to_owned()).collect(),
         };
         let old_services = BTreeMap::from(
-            [("web", 80), ("zoo", 81)].map(|(name, port)| (name.to_owned(), json!({ "Spec": ports(port) }))),
+            [("web", 80), ("zoo", 81)]
+                .map(|(name, port)| (name.to_owned(), Service { spec: ports(port), ..Service::default() })),
         );
-        let order = |services: &[compose::Service]| -> Vec<String> {
+        let order = |services: &[peer_compose::Service]| -> Vec<String> {
             deploy_order(services, &old_services).into_iter().map(|service| service.name.clone()).collect()
         };
         let moved = [service("edge", 80, &[]), service("web", 81, &[]), service("zoo", 82, &[])];
@@ -495,7 +542,9 @@ mod tests {
         assert_eq!(order(&swapped), ["web", "zoo"]);
     }
 
-    fn ports(published: u16) -> Value {
-        json!({ "EndpointSpec": { "Ports": [{ "Protocol": "tcp", "TargetPort": 5000, "PublishedPort": published }] } })
+    fn ports(published: u16) -> ServiceSpec {
+        typed(
+            json!({ "EndpointSpec": { "Ports": [{ "Protocol": "tcp", "TargetPort": 5000, "PublishedPort": published }] } }),
+        )
     }
 }

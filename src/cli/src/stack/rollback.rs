@@ -1,22 +1,24 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
-use super::apply::{self, DEPLOY_STAMP_LABEL};
-use super::{RollbackArgs, deployed_services, no_such_stack};
+use super::{RollbackArgs, apply, deployed_services, no_such_stack};
 use crate::client::{Client, escaped, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
-use crate::json::{str_at, string_pairs_at, version_index};
 use crate::progress::{Operation, WaitOptions};
-use crate::service::print_warnings;
 use jiff::Timestamp;
-use serde_json::Value;
+use peer_api_types::{Service, ServiceSpec, UpdateResponse, UpdateState};
+use peer_compose::DEPLOY_STAMP_LABEL;
 use std::collections::BTreeMap;
 
 /// Returns the spec's deploy timestamp, taken from the deploying client's clock. Specs from `docker
 /// stack deploy` have none.
-fn deploy_stamp(spec: Option<&Value>) -> Option<Timestamp> {
-    let labels = string_pairs_at(spec?, "/Labels");
-    labels.iter().find(|(key, _)| *key == DEPLOY_STAMP_LABEL).and_then(|(_, stamp)| stamp.parse().ok())
+fn deploy_stamp(spec: &ServiceSpec) -> Option<Timestamp> {
+    spec.label(DEPLOY_STAMP_LABEL)?.parse().ok()
+}
+
+/// Returns the deploy timestamps of the service's current and previous specs.
+fn deploy_stamps(service: &Service) -> [Option<Timestamp>; 2] {
+    [deploy_stamp(&service.spec), service.previous_spec.as_ref().and_then(deploy_stamp)]
 }
 
 /// The state of a service relative to one deploy.
@@ -30,10 +32,10 @@ enum DeployState {
     Untouched,
 }
 
-fn deploy_state(service: &Value, deploy: Option<Timestamp>) -> DeployState {
-    let (current, previous) = (deploy_stamp(service.get("Spec")), deploy_stamp(service.get("PreviousSpec")));
+fn deploy_state(service: &Service, deploy: Option<Timestamp>) -> DeployState {
+    let [current, previous] = deploy_stamps(service);
     // Without timestamps, only the update status shows that the service was rolled back.
-    let rolled_back = deploy.is_none() && str_at(service, "/UpdateStatus/State").starts_with("rollback");
+    let rolled_back = deploy.is_none() && service.update_state().is_some_and(UpdateState::is_rollback);
     match () {
         () if current == deploy && !rolled_back => DeployState::AsDeployed,
         () if rolled_back || previous == deploy => DeployState::RolledBack,
@@ -47,10 +49,7 @@ pub async fn roll_back(args: &RollbackArgs, client: &Client, console: &mut Conso
     if services.is_empty() {
         return Err(no_such_stack(&args.stack));
     }
-    let stamps = services
-        .values()
-        .flat_map(|service| [deploy_stamp(service.get("Spec")), deploy_stamp(service.get("PreviousSpec"))]);
-    let latest = stamps.max().flatten();
+    let latest = services.values().flat_map(deploy_stamps).max().flatten();
     let limits = WaitOptions::new(args.quiet, args.timeout);
     revert_deploy(&services, latest, (!args.detach).then_some(limits), client, console).await
 }
@@ -58,7 +57,7 @@ pub async fn roll_back(args: &RollbackArgs, client: &Client, console: &mut Conso
 /// Rolls back the services that `deploy` changed, and no others. Waits for them to converge if
 /// `wait` is set.
 pub async fn revert_deploy(
-    services: &BTreeMap<String, Value>,
+    services: &BTreeMap<String, Service>,
     deploy: Option<Timestamp>,
     wait: Option<WaitOptions>,
     client: &Client,
@@ -74,7 +73,7 @@ pub async fn revert_deploy(
                 ));
                 continue;
             }
-            DeployState::AsDeployed if service.get("PreviousSpec").is_none_or(Value::is_null) => {
+            DeployState::AsDeployed if service.previous_spec.is_none() => {
                 console.note(&format!(
                     "service {name} has no earlier revision: skipped; to remove it: peer service rm {name}"
                 ));
@@ -82,15 +81,14 @@ pub async fn revert_deploy(
             }
             DeployState::AsDeployed => {}
         }
-        let id = str_at(service, "/ID");
-        let version = version_index(service);
-        let path = with_query(&format!("/peer/services/{}/rollback", escaped(id)), &[("version", &version)]);
-        match client.post(&path, None).await {
+        let version = service.version.index.to_string();
+        let path = with_query(&format!("/peer/services/{}/rollback", escaped(&service.id)), &[("version", &version)]);
+        match client.post_empty::<UpdateResponse>(&path).await {
             Ok(response) => {
-                let pending = print_warnings(&response, console);
+                let pending = console.print_warnings(&response.warnings);
                 console.line(&format!("Rolling back service {name}"))?;
                 reverted.push(apply::DeployedService {
-                    id: id.to_owned(),
+                    id: service.id.clone(),
                     name: name.clone(),
                     short_name: String::new(),
                     pending,
@@ -109,6 +107,7 @@ pub async fn revert_deploy(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::typed;
     use serde_json::json;
 
     #[test]
@@ -122,7 +121,7 @@ mod tests {
         let (first, latest) = ("2026-11-26T20:00:00.12Z", "2026-11-26T20:00:00.5Z");
         let case = |current: Option<&str>, previous: Option<&str>, state: &str, deploy: Option<&str>| {
             let service = json!({ "Spec": spec_with_stamp(current), "PreviousSpec": spec_with_stamp(previous), "UpdateStatus": { "State": state } });
-            deploy_state(&service, deploy.map(|deploy| deploy.parse().unwrap()))
+            deploy_state(&typed(service), deploy.map(|deploy| deploy.parse().unwrap()))
         };
         assert_eq!(case(Some(latest), Some(first), "completed", Some(latest)), DeployState::AsDeployed);
         assert_eq!(

@@ -5,7 +5,7 @@
 //! in a service label.
 
 use super::words::{UnclosedQuote, split_fields};
-use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec};
+use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec, omit_empty};
 use peer_model::spec::PortOptions;
 use std::ops::RangeInclusive;
 
@@ -184,7 +184,7 @@ impl Port {
         PortConfig {
             protocol: Some(self.protocol.clone()),
             target_port: Some(self.target),
-            published_port: (self.published != 0).then_some(self.published),
+            published_port: omit_empty(self.published),
             publish_mode: Some(self.mode.clone()),
             ..PortConfig::default()
         }
@@ -227,7 +227,7 @@ pub fn remove_options(spec: &mut ServiceSpec, label: &str) {
 
 /// Returns the key of the options label for a port entry of a spec.
 pub fn options_label_of(entry: &PortConfig) -> String {
-    PortOptions::label_key(entry.published_port.unwrap_or_default(), entry.target_port.unwrap_or_default())
+    PortOptions::label_key(entry.published(), entry.target())
 }
 
 /// Returns the routing mesh options of a published port, from the service's labels. For an

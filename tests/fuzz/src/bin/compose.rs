@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer_cli::stack::compose::{Source, Variables, load};
+use peer_compose::{LoadOptions, Variables, load};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
@@ -13,8 +13,9 @@ static DIR: LazyLock<tempfile::TempDir> =
 fuzz_target!(|data: &[u8]| {
     let file: PathBuf = DIR.path().join("compose.yml");
     std::fs::write(&file, data).expect("failed to write the Compose file");
-    let source = Source { files: &[file], stack: "s", profiles: &[], environment: Variables::new(), env_files: &[] };
+    let source =
+        LoadOptions { files: &[file], stack: "s", profiles: &[], environment: Variables::new(), env_files: &[] };
     if let Err(error) = load(&source) {
-        assert!(!error.message().is_empty());
+        assert!(!error.to_string().is_empty());
     }
 });

@@ -1,0 +1,295 @@
+//! The errors of [`load`](crate::load), and the hints that go with them.
+
+use crate::interpolate::{EnvFileError, InterpolationError};
+use crate::resources::FileKind;
+use crate::syntax::{EmptyCapability, PortError, UlimitError, UnclosedQuote};
+use peer_api_types::ModeKind;
+use peer_model::units::UnitError;
+use std::num::ParseIntError;
+use std::path::PathBuf;
+
+/// The problems that prevent a stack from loading. There is at least one. They print one per line.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+pub struct LoadError(pub(crate) Vec<ComposeError>);
+
+impl LoadError {
+    /// Returns the problems in the order in which they were found.
+    pub fn errors(&self) -> &[ComposeError] {
+        &self.0
+    }
+
+    /// Returns advice on how to fix the first problem, if there is any.
+    pub fn hint(&self) -> Option<String> {
+        match self.0.first()? {
+            ComposeError::UnknownKey(_) | ComposeError::MisspelledKey(..) | ComposeError::UnsupportedKey(_) => {
+                let pronoun = if self.0.len() == 1 { "it" } else { "them" };
+                Some(format!("correct {pronoun}, remove {pronoun}, or prefix {pronoun} with x-"))
+            }
+            ComposeError::ReadComposeFile(_) => {
+                Some("specify a Compose file: --compose-file FILE (-c), or - for standard input".to_owned())
+            }
+            ComposeError::NoServices => {
+                Some("if all services belong to profiles, enable one with --profile NAME".to_owned())
+            }
+            ComposeError::Key(_, error) => error.hint(),
+            _ => None,
+        }
+    }
+}
+
+impl From<ComposeError> for LoadError {
+    fn from(error: ComposeError) -> Self {
+        Self(vec![error])
+    }
+}
+
+/// One problem in the files of a stack. A key path looks like `services.web.ports[0]`.
+#[derive(Debug, thiserror::Error)]
+pub enum ComposeError {
+    /// The list of Compose files is empty.
+    #[error("no Compose file")]
+    NoFile,
+    /// A Compose file is unreadable.
+    #[error("--compose-file {0}")]
+    ReadComposeFile(ReadError),
+    /// A file with variables for interpolation is unreadable.
+    #[error(transparent)]
+    ReadEnvFile(ReadError),
+    /// A file with variables for interpolation is invalid.
+    #[error(transparent)]
+    EnvFile(#[from] Box<EnvFileError>),
+    /// A Compose file is not valid YAML.
+    #[error("{}{}: {reason}", .file.display(), .position.map(|(line, column)| format!(":{line}:{column}")).unwrap_or_default())]
+    Yaml {
+        /// The Compose file.
+        file: PathBuf,
+        /// The line and the column, if the parser reports them.
+        position: Option<(u64, u64)>,
+        /// The parser's message.
+        reason: String,
+    },
+    /// The top level of this file is not a mapping.
+    #[error("{}: not a Compose file: expected a mapping with a services key", .0.display())]
+    NotAMapping(PathBuf),
+    /// The variables in a value can't be expanded.
+    #[error("{}: {path}: {error}", .file.display())]
+    Interpolation {
+        /// The Compose file.
+        file: PathBuf,
+        /// The key path of the value.
+        path: String,
+        /// The reason.
+        error: InterpolationError,
+    },
+    /// The `extends` key of a service can't be resolved.
+    #[error("{}: services.{service}.extends: {error}", .file.display())]
+    Extends {
+        /// The Compose file.
+        file: PathBuf,
+        /// The name of the service.
+        service: String,
+        /// The reason.
+        error: ExtendsError,
+    },
+    /// The key at this path is unknown.
+    #[error("{0}: unknown key")]
+    UnknownKey(String),
+    /// The key at this path is unknown, but resembles the given known key.
+    #[error("{0}: unknown key; did you mean {1}?")]
+    MisspelledKey(String, String),
+    /// The key at this path is valid in Compose, but `peer` does not support it.
+    #[error("{0}: not supported")]
+    UnsupportedKey(String),
+    /// The value at this key path is invalid.
+    #[error("{0}: {1}")]
+    Key(String, KeyError),
+    /// The files define no service, or the profiles exclude all of them.
+    #[error("no services to deploy")]
+    NoServices,
+    /// These services are in a dependency cycle or depend on one.
+    #[error("depends_on contains a cycle: {}", .0.join(", "))]
+    DependencyCycle(Vec<String>),
+}
+
+/// The reason why a file is unreadable.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// Opening or reading this file failed.
+    #[error("{}: {}", .0.display(), .1)]
+    Io(PathBuf, std::io::Error),
+    /// This file is larger than the given number of bytes.
+    #[error("{}: exceeds the size limit of {} bytes", .0.display(), .1)]
+    TooLarge(PathBuf, u64),
+}
+
+/// The reason why an `extends` key can't be resolved.
+#[derive(Debug, thiserror::Error)]
+pub enum ExtendsError {
+    /// The service with this name is not defined.
+    #[error("undefined service {0}")]
+    UndefinedService(String),
+    /// The chain of services is longer than this limit.
+    #[error("nested more than {0} deep; check for a cycle")]
+    TooDeep(usize),
+    /// The key does not name a service.
+    #[error("expected the name of a service")]
+    MissingService,
+}
+
+/// The reason why the value of a key is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    /// The value is not a mapping.
+    #[error("expected a mapping")]
+    ExpectedMapping,
+    /// The value is not a list.
+    #[error("expected a list")]
+    ExpectedList,
+    /// The value is not a string, a number or a boolean.
+    #[error("expected a string")]
+    ExpectedString,
+    /// This text is not a non-negative integer.
+    #[error("{0:?} is not a non-negative integer")]
+    NotAnInteger(String),
+    /// This text is not a finite, non-negative number.
+    #[error("{0:?} is not a non-negative number")]
+    NotANumber(String),
+    /// This text is not a file mode.
+    #[error("{0:?} is not a valid file mode: expected an octal number such as 0440")]
+    InvalidFileMode(String),
+    /// This text was rejected by a parser, for the nested reason.
+    #[error("{0:?}: {1}")]
+    Unparsable(String, Box<KeyError>),
+    /// A signed integer is invalid.
+    #[error(transparent)]
+    SignedInteger(#[from] ParseIntError),
+    /// A duration, size, CPU count or boolean is invalid.
+    #[error(transparent)]
+    Unit(#[from] UnitError),
+    /// A command has an unclosed quote.
+    #[error(transparent)]
+    Command(#[from] UnclosedQuote),
+    /// A port is invalid.
+    #[error(transparent)]
+    Port(#[from] PortError),
+    /// A capability is invalid.
+    #[error(transparent)]
+    Capability(#[from] EmptyCapability),
+    /// A ulimit is invalid.
+    #[error(transparent)]
+    Ulimit(#[from] UlimitError),
+    /// A device or a GPU request is invalid.
+    #[error("{0}")]
+    Hardware(String),
+    /// The file that the key names is unreadable.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The environment file that the key names is invalid.
+    #[error(transparent)]
+    EnvFile(#[from] Box<EnvFileError>),
+    /// This required key is missing.
+    #[error("{0} is missing")]
+    Missing(&'static str),
+    /// A service has no image.
+    #[error("image is missing")]
+    MissingImage,
+    /// The service with this name has `build` but no image.
+    #[error("not supported: a cluster runs images from a registry")]
+    BuildWithoutImage(String),
+    /// This entry of `extra_hosts` is malformed.
+    #[error("{0:?}: expected NAME:IP")]
+    InvalidHost(String),
+    /// A condition in `depends_on` is unknown.
+    #[error("expected one of service_started, service_healthy, service_completed_successfully")]
+    InvalidCondition,
+    /// The service with this name is not defined.
+    #[error("undefined service {0}")]
+    UndefinedService(String),
+    /// The network with this name is not defined.
+    #[error("undefined network {0}")]
+    UndefinedNetwork(String),
+    /// The volume with this name is not defined.
+    #[error("undefined volume {0}")]
+    UndefinedVolume(String),
+    /// The secret or config with this name is not defined.
+    #[error("{1} is not defined")]
+    UndefinedFile(FileKind, String),
+    /// A service uses both the host network and other networks.
+    #[error("network_mode: host cannot be combined with networks")]
+    HostModeWithNetworks,
+    /// This variable, which holds the content of a secret or config, is not set.
+    #[error("{0} is not set")]
+    UnsetVariable(String),
+    /// A secret or config has no source for its content.
+    #[error("expected file, environment or external to specify the content")]
+    MissingContent,
+    /// This scheduling mode is unknown.
+    #[error("unknown mode {0:?}: expected replicated, global, replicated-job or global-job")]
+    UnknownMode(String),
+    /// A service in this global mode has a replica count.
+    #[error("replicas cannot be used with mode {0}")]
+    ReplicasWithMode(ModeKind),
+    /// An entry of `generic_resources` is malformed.
+    #[error("expected discrete_resource_spec: {{kind: gpu, value: 2}}")]
+    InvalidGenericResource,
+    /// This value of `restart` is unknown.
+    #[error("{0:?}: expected no, always, unless-stopped or on-failure[:NUMBER]")]
+    InvalidRestart(String),
+    /// This value of `restart` has an invalid number of attempts.
+    #[error("{0:?}: expected on-failure:NUMBER")]
+    InvalidRestartAttempts(String),
+    /// A service has more than one GPU request.
+    #[error("more than one request for devices is not supported")]
+    SeveralDeviceRequests,
+    /// A device request is not for a GPU.
+    #[error("capabilities: only [gpu] is supported")]
+    UnsupportedDeviceCapability,
+    /// A GPU request has both a count and ids.
+    #[error("count and device_ids cannot be used together")]
+    CountWithDeviceIds,
+    /// A mount in the long syntax has no type.
+    #[error("type is missing: expected bind, volume or tmpfs")]
+    MissingMountType,
+    /// This mount type is not supported.
+    #[error("type {0:?} is not supported: expected bind, volume or tmpfs")]
+    UnsupportedMountType(String),
+    /// A bind mount has no source.
+    #[error("source is missing: a bind mount requires a path on the node")]
+    BindWithoutSource,
+    /// A tmpfs mount has a source.
+    #[error("a tmpfs mount cannot have a source")]
+    TmpfsWithSource,
+    /// This mount in the short syntax has too many parts.
+    #[error("{0:?}: expected SOURCE:TARGET[:OPTIONS]")]
+    InvalidMount(String),
+    /// This mount target is a relative path.
+    #[error("{0:?}: expected an absolute path in the container")]
+    RelativeMountTarget(String),
+    /// This option of a mount in the short syntax is unknown.
+    #[error("unknown option {0:?}")]
+    UnknownMountOption(String),
+    /// This option of a `tmpfs` entry is unknown.
+    #[error("unknown option {0:?}: expected size or mode")]
+    UnknownTmpfsOption(String),
+    /// The mode of a `tmpfs` entry is invalid.
+    #[error("mode: expected an octal mode such as 1777")]
+    InvalidTmpfsMode,
+}
+
+impl KeyError {
+    fn hint(&self) -> Option<String> {
+        Some(match self {
+            Self::MissingImage => {
+                "a cluster runs images from a registry: build and push one, then set the image key".to_owned()
+            }
+            Self::BuildWithoutImage(service) => format!(
+                "build and push the image (docker build --push -t REGISTRY/{service} ...), then set image: REGISTRY/{service}"
+            ),
+            Self::UndefinedNetwork(name) => format!("define it at the top level: networks: {{{name}: {{}}}}"),
+            Self::UndefinedVolume(name) => format!("define it at the top level: volumes: {{{name}: {{}}}}"),
+            Self::UndefinedFile(kind, _) => format!("define it in the top-level {} section", kind.plural()),
+            _ => return None,
+        })
+    }
+}
