@@ -33,14 +33,16 @@ pub fn labels(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<(Strin
 /// Parses `/dev/a:/dev/b:rwm` or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
 fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeError> {
     if !entry.value.is_object() {
-        return entry.text()?.parse().map_err(|reason: String| entry.error(KeyError::Hardware(reason)));
+        return entry.text()?.parse::<Device>().map_err(|reason| entry.error(KeyError::Hardware(reason.to_string())));
     }
     entry.check_keys(&["source", "target", "permissions"], &[], report)?;
     let text = |key: &str| entry.optional(key, Field::text);
     let source = text("source")?.unwrap_or_default();
     let target = text("target")?.unwrap_or_else(|| source.clone());
     let permissions = text("permissions")?.unwrap_or_else(|| "rwm".to_owned());
-    format!("{source}:{target}:{permissions}").parse().map_err(|reason: String| entry.error(KeyError::Hardware(reason)))
+    format!("{source}:{target}:{permissions}")
+        .parse::<Device>()
+        .map_err(|reason| entry.error(KeyError::Hardware(reason.to_string())))
 }
 
 /// Returns the GPU label value for `gpus: all`, `gpus: [{count: 2}]` or the older
@@ -49,7 +51,10 @@ fn gpus(service: &Field<'_>, report: &mut LoadReport) -> Result<Option<String>, 
     if let Some(gpus) = service.get("gpus") {
         if !gpus.value.is_array() {
             let text = gpus.text()?;
-            return text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| gpus.error(KeyError::Hardware(reason)));
+            return text
+                .parse::<Gpus>()
+                .map(|_| Some(text))
+                .map_err(|reason| gpus.error(KeyError::Hardware(reason.to_string())));
         }
         return single_gpu_request(&gpus, false, report);
     }
@@ -85,5 +90,5 @@ fn single_gpu_request(
         (None, Some(ids)) => format!("device={}", ids.texts()?.join(",")),
         (None, None) => "all".to_owned(),
     };
-    text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| entry.error(KeyError::Hardware(reason)))
+    text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| entry.error(KeyError::Hardware(reason.to_string())))
 }
