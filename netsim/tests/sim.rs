@@ -61,6 +61,15 @@ fn plan_round_trips_through_toml() {
     }
 }
 
+#[test]
+fn plan_with_unknown_key_is_rejected() {
+    let text = generate_plan(7, Profile::Storm, SIZE).to_toml().unwrap();
+    for table in ["[conditions]\n", "[[ops]]\n", "[ops.spec]\n", "[[faults]]\n"] {
+        assert!(text.contains(table), "{table}");
+        assert!(Plan::parse(&text.replace(table, &format!("{table}typo = 1\n"))).is_err(), "{table}");
+    }
+}
+
 /// Until then the founder is the only voter, and losing it permanently would lose the cluster.
 #[test]
 fn new_cluster_has_three_voters_within_one_second() {

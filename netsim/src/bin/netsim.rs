@@ -81,11 +81,8 @@ struct PlanArgs {
 #[derive(clap::Args)]
 struct SweepArgs {
     /// Seeds to run, from A up to but not including B
-    #[arg(long, value_name = "A..B", required_unless_present = "commit")]
-    seeds: Option<String>,
-    /// Run 500 seeds derived from this full Git commit hash
-    #[arg(long, conflicts_with = "seeds")]
-    commit: Option<String>,
+    #[arg(long, value_name = "A..B")]
+    seeds: String,
     #[command(flatten)]
     plan_args: PlanArgs,
     /// Number of threads
@@ -100,11 +97,6 @@ struct SweepArgs {
     /// Stop after this many failed runs
     #[arg(long, default_value_t = 10)]
     failures: u64,
-    /// Exit successfully if at most this many runs violate an invariant
-    ///
-    /// A regression usually fails many runs. One failure in thousands is probably an older bug.
-    #[arg(long, default_value_t = 0)]
-    allowed_failures: u64,
     /// Fail if a coverage probe (a named rare code path) was not reached in any run
     #[arg(long)]
     probes: bool,
@@ -211,11 +203,12 @@ enum Command {
 
 #[cfg(feature = "inject-bugs")]
 fn inject_bug(name: &str) -> Result<()> {
-    let bug = peer_model::injected_bugs::Bug::ALL
-        .iter()
-        .find(|b| b.name() == name)
-        .with_context(|| format!("unknown bug name {name:?}"))?;
-    peer_model::injected_bugs::inject(Some(*bug));
+    use peer_model::injected_bugs::{Bug, inject};
+    let Some(bug) = Bug::ALL.iter().find(|bug| bug.name() == name) else {
+        let names: Vec<&str> = Bug::ALL.iter().map(|bug| bug.name()).collect();
+        bail!("unknown bug name {name:?}; valid names: {}", names.join(", "));
+    };
+    inject(Some(*bug));
     Ok(())
 }
 
@@ -434,8 +427,6 @@ fn parse_seed_range(text: &str) -> Result<Range<u64>> {
 
 /// A sweep prints its progress once per this many runs.
 const PROGRESS_INTERVAL_RUNS: u64 = 100;
-/// Number of seeds derived from a commit. `--cpu-secs` may end the sweep before all have run.
-const COMMIT_SEEDS: u64 = 500;
 
 #[derive(Default)]
 struct SweepTotals {
@@ -451,21 +442,8 @@ struct SweepTotals {
     failed_requests: u64,
 }
 
-/// Derives a seed range from a commit hash. The range avoids the small seeds that tests use.
-fn seeds_for_commit(commit: &str) -> Result<Range<u64>> {
-    let digits = commit.get(..12).filter(|_| commit.len() >= 40);
-    let number = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let number = number.with_context(|| format!("{commit:?} is not a full commit hash: use `git rev-parse HEAD`"))?;
-    let first = (number % 1_000_000_000 + 1) * 1_000;
-    Ok(first..first + COMMIT_SEEDS)
-}
-
 fn sweep(args: &SweepArgs) -> Result<()> {
-    let range = match (&args.seeds, &args.commit) {
-        (Some(seeds), _) => parse_seed_range(seeds)?,
-        (None, Some(commit)) => seeds_for_commit(commit)?,
-        (None, None) => bail!("no seeds given: pass --seeds or --commit"),
-    };
+    let range = parse_seed_range(&args.seeds)?;
     let plan_args = &args.plan_args;
     let profiles: Vec<String> = match plan_args.profile.as_str() {
         "all" => Profile::ALL.iter().map(|p| p.name().to_owned()).collect(),
@@ -570,7 +548,7 @@ fn sweep(args: &SweepArgs) -> Result<()> {
     for name in &unreached {
         println!("       0 {name} (not reached; this fails the sweep only with --probes)");
     }
-    exit_if_failed(failed <= args.allowed_failures && nondeterministic == 0 && (unreached.is_empty() || !args.probes))
+    exit_if_failed(failed == 0 && nondeterministic == 0 && (unreached.is_empty() || !args.probes))
 }
 
 /// Returns the CPU time used by all threads of this process, or 0 if it cannot be read.

@@ -91,7 +91,7 @@ pub struct PlannedOp {
 
 /// An operator request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "kebab-case")]
+#[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Op {
     /// Creates a service.
     Create {
@@ -136,6 +136,7 @@ pub enum Op {
 
 /// The settings from which the simulator builds a service spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ServiceParams {
     /// The image name. A suffix such as `-bad` selects a faulty behaviour.
     pub image: String,
@@ -230,7 +231,7 @@ pub struct PlannedFault {
 /// A fault. Each one includes its duration, so shrinking a plan cannot separate a fault from its
 /// repair.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "fault", rename_all = "kebab-case")]
+#[serde(tag = "fault", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Fault {
     /// Kills the agent's process and starts it again later.
     Crash {
@@ -469,6 +470,7 @@ pub enum Fault {
 
 /// One stall of a [`Fault::StaggeredStalls`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Stall {
     /// Index of the stalled node.
     pub node: usize,
