@@ -6,8 +6,13 @@
 //!   Engine.
 //! - [`invariants`]: the invariant checkers that the simulator and the lab share.
 //! - [`model_check`]: a bounded model checker for the lease protocol.
+//!
+//! `sim`, `lab` and `model_check` do not depend on each other. They share `invariants`, a seeded
+//! random number generator (`rng`) and a hash function (`hash`).
 
+mod hash;
 pub mod invariants;
 pub mod lab;
 pub mod model_check;
+mod rng;
 pub mod sim;

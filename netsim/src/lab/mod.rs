@@ -12,7 +12,7 @@
 //! - A [`Lab`] is torn down when it is dropped. If its process dies, a watchdog tears it down.
 //! - If the watchdog dies too, the next [`Lab::up`] removes the remains.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the lab uses real clocks and files")]
 
 mod agent;
 pub mod bench;

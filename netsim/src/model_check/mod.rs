@@ -13,8 +13,7 @@
 //! `state` defines the global state, `transitions` the possible actions, `properties` the
 //! invariants, and `scenarios` the initial states and bounds. `liveness` checks that a leader is
 //! elected once faults stop. `random_walk` samples state spaces that are too large to search.
-// The duration of a search is measured and limited with the real clock.
-#![allow(clippy::disallowed_methods)]
+#![allow(clippy::disallowed_methods, reason = "the duration of a search is limited with the real clock")]
 
 pub mod cli;
 pub mod injected_bugs;

@@ -2,7 +2,7 @@
 
 use super::state::{State, node_id};
 use super::{LeaseModel, Scenario, liveness};
-use crate::sim::hash::Hash as Digest;
+use crate::hash::Hash as Digest;
 use peer_model::ids::NodeId;
 use stateright::Property;
 use std::hash::{Hash, Hasher};

@@ -6,7 +6,7 @@
 
 use super::transitions::{Action, format_trace};
 use super::{LeaseModel, Scenario, liveness};
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use stateright::{Expectation, Model};
 use std::fmt;
 use std::ops::Range;

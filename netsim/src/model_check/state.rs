@@ -4,9 +4,9 @@
 //! `Arc`, and their hashes are cached.
 
 use super::{START_TIME, STEP, Scenario};
+use crate::hash::Hash as Digest;
 use crate::invariants::Violation;
 use crate::invariants::lease::{LeaderHistory, VoterSetHistory};
-use crate::sim::hash::Hash as Digest;
 use peer_lease::{DurableState, Lease};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;

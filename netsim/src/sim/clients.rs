@@ -10,7 +10,7 @@ use super::event::SimEvent;
 use super::net::Net;
 use super::node::Nodes;
 use super::plan::Plan;
-use super::rng::Rng;
+use crate::rng::Rng;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 //! Write batches are atomic and ordered, like the agent's transactions. A crash keeps every
 //! acknowledged batch and a random prefix of the others.
 
-use super::rng::Rng;
+use crate::rng::Rng;
 use foldhash::fast::FixedState;
 use indexmap::{IndexMap, IndexSet};
 use peer_core::inspect::PersistedState;

@@ -15,8 +15,8 @@
 use super::clock::{Clock, MS, SECOND};
 use super::context::Context;
 use super::event::{EngineSimEvent, SimEvent};
-use super::rng::Rng;
 use super::trace::TimelineEvent;
+use crate::rng::Rng;
 use peer_core::Core;
 use peer_model::engine::*;
 use peer_model::ids::TaskId;

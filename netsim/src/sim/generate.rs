@@ -5,7 +5,7 @@
 //! Changing one changes the plan of every seed.
 
 use super::plan::*;
-use super::rng::Rng;
+use crate::rng::Rng;
 
 /// Selects which kinds of faults a generated plan contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 use super::clock::{MS, SECOND};
 use super::context::Context;
 use super::event::{MeshSimEvent, SimEvent};
-use super::rng::Rng;
+use crate::rng::Rng;
 use peer_core::io::{Event, MeshEvent};
 use peer_model::ids::TaskId;
 use peer_routing::RouteTable;

@@ -7,7 +7,7 @@ use super::engine::{Engine, Host};
 use super::event::SimEvent;
 use super::mesh::Mesh;
 use super::plan::{Fault, Plan};
-use super::rng::Rng;
+use crate::rng::Rng;
 use peer_core::Core;
 use peer_core::io::{Event, FirstBoot};
 use peer_model::ids::NodeId;

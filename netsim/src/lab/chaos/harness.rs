@@ -14,7 +14,7 @@ use crate::invariants::Violation;
 use crate::invariants::replay::Replay;
 use crate::lab::agent::AgentUsage;
 use crate::lab::{Lab, http, image, wait_until};
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use peer_model::ids::TaskId;
 use std::collections::BTreeSet;

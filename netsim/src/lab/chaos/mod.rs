@@ -24,7 +24,7 @@ pub(super) use self::operators::{CommandOutcome, SERVICES};
 use super::agent::AgentUsage;
 use super::{AgentOptions, Lab, LabConfig};
 use crate::invariants::replay::Replay;
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use anyhow::{Result, ensure};
 use std::ops::Range;
 use std::path::PathBuf;

@@ -5,7 +5,7 @@
 use super::event_log::{EventLog, locked};
 use super::faults::FaultInjector;
 use crate::lab::{Lab, image};
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

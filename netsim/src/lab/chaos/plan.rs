@@ -1,6 +1,6 @@
 //! Fault plans for chaos runs. A plan is generated from the seed before its fault phase starts.
 
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use std::fmt;
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use crate::invariants::Violation;
 use crate::lab::chaos::{Harness, TIMEOUT};
 use crate::lab::wait_until;
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use std::thread;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use crate::lab::chaos::{Harness, TIMEOUT};
 use crate::lab::{image, wait_until};
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use std::thread;
 use std::time::Duration;

@@ -11,7 +11,7 @@ mod network;
 use super::chaos::{EventLog, Harness};
 use super::{AgentOptions, Lab, LabConfig};
 use crate::invariants::Violation;
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use std::path::PathBuf;

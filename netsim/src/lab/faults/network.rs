@@ -2,7 +2,7 @@
 
 use crate::lab::chaos::{CommandOutcome, Harness, LIST_RUNNING, SERVICES, TIMEOUT, request};
 use crate::lab::{http, image, wait_until};
-use crate::sim::rng::Rng;
+use crate::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeSet;
 use std::thread;

@@ -1,9 +1,9 @@
 //! The scale measurements. They run one after another on the same simulated cluster of real cores.
 
+use crate::rng::Rng;
 use crate::sim::clock::{MS, SECOND};
 use crate::sim::event::SimEvent;
 use crate::sim::plan::{Change, Conditions, Op, Plan, ServiceParams};
-use crate::sim::rng::Rng;
 use crate::sim::world::World;
 use peer_model::ids::ServiceId;
 use peer_model::node::Liveness;

@@ -1,4 +1,4 @@
-//! Running hash of a simulation. Two runs of a plan with the same final hash behaved identically.
+//! Deterministic hash function, for the running hash of a simulation and for model checker states.
 
 /// A fast, non-cryptographic 64-bit hash state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,15 +12,15 @@ impl Default for Hash {
 
 impl Hash {
     /// Mixes a 64-bit value into the hash.
-    pub fn mix_u64(&mut self, mix_u64: u64) {
-        let mixed = u128::from(self.0 ^ mix_u64) * 0x9e37_79b9_7f4a_7c15_u128;
+    pub fn mix_u64(&mut self, value: u64) {
+        let mixed = u128::from(self.0 ^ value) * 0x9e37_79b9_7f4a_7c15_u128;
         self.0 = (mixed as u64) ^ ((mixed >> 64) as u64).rotate_left(23) ^ 0x2545_f491_4f6c_dd1d;
     }
 
     /// Mixes a byte string and its length into the hash.
-    pub fn mix_bytes(&mut self, mix_bytes: &[u8]) {
-        self.mix_u64(mix_bytes.len() as u64);
-        let (words, rest) = mix_bytes.as_chunks();
+    pub fn mix_bytes(&mut self, bytes: &[u8]) {
+        self.mix_u64(bytes.len() as u64);
+        let (words, rest) = bytes.as_chunks();
         words.iter().for_each(|word| self.mix_u64(u64::from_le_bytes(*word)));
         if !rest.is_empty() {
             self.mix_u64(rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)));
