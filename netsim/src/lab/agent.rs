@@ -1,7 +1,8 @@
 //! Control of the lab's agents, of the `peer` client, and of each node's power.
 
 use super::http::request;
-use super::process::{kill, running_pid, search_path, sh, wait_until, write_pid_file};
+use super::process::{kill, running_pid, search_path, sh, write_pid_file};
+use super::wait_until;
 use super::{Lab, STARTUP_TIMEOUT, address, namespace};
 use anyhow::{Context, Result, bail, ensure};
 use std::fmt;

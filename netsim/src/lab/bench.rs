@@ -5,6 +5,7 @@
 //! the rounds are interleaved and the result is a ratio.
 
 use super::http::{request, request_json};
+use super::wait::poll;
 use super::{Lab, LabConfig, image, wait_until};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -196,23 +197,21 @@ fn time_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     });
     let started_at = Instant::now();
     request_json(&socket, "POST", "/services/create", Some(&spec))?;
-    let mut elapsed = None;
-    while elapsed.is_none() {
-        let tasks = request_json(&socket, "GET", "/tasks", None)?;
+    let mut tasks = serde_json::Value::Null;
+    let all_running = || {
+        tasks = request_json(&socket, "GET", "/tasks", None)?;
         let running = tasks.as_array().into_iter().flatten().filter(|task| task["Status"]["State"] == "running");
-        if running.count() == replicas {
-            elapsed = Some(started_at.elapsed().as_secs_f64());
-        } else if started_at.elapsed() > TIMEOUT {
-            bail!("not running after {} s: {tasks}", TIMEOUT.as_secs());
-        } else {
-            thread::sleep(POLL_INTERVAL);
-        }
+        Ok(running.count() == replicas)
+    };
+    if poll(TIMEOUT, |_| POLL_INTERVAL, all_running)?.is_none() {
+        bail!("not running after {} s: {tasks}", TIMEOUT.as_secs());
     }
+    let elapsed = started_at.elapsed().as_secs_f64();
     request(&socket, "DELETE", &format!("/services/{SERVICE}"), None)?;
     wait_until("the service's containers are gone", TIMEOUT, || {
         (1..=lab.config.nodes).all(|node| containers(lab, node).is_ok_and(|remaining| remaining.is_empty()))
     })?;
-    elapsed.context("not timed")
+    Ok(elapsed)
 }
 
 /// Removes the image from every node, so that the next start must pull it.

@@ -7,7 +7,8 @@
 //! - Two paths under `/run` are hard-coded, so each gets a private tmpfs.
 //! - tini runs as pid 1, so that one SIGKILL stops the engine and all of its containers.
 
-use super::process::{kill, running_pid, sh, sh_ok, wait_until, write_pid_file};
+use super::process::{kill, running_pid, sh, sh_ok, write_pid_file};
+use super::wait_until;
 use super::{CGROUP, Lab, STARTUP_TIMEOUT, SUBNET, http, namespace};
 use anyhow::{Context, Result, bail};
 use std::fs;

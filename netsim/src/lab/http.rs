@@ -1,23 +1,126 @@
-//! Minimal HTTP client for the Unix sockets of engines and agents.
+//! Minimal HTTP client for published ports, and for the Unix sockets of engines and agents.
 //!
-//! It uses HTTP/1.0, so responses are never chunked and end when the connection closes.
+//! It does not support chunked responses. Requests to a Unix socket use HTTP/1.0 to rule them out.
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
-use std::io::{Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Sends a request and returns the response body. A status other than 2xx is an error that includes
-/// the body.
+/// The way in which a request failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailureKind {
+    /// The connection could not be established.
+    Connect,
+    /// The connection closed before any byte of the response arrived.
+    Reset,
+    /// The connection closed in the middle of the response.
+    Truncated,
+    /// Connecting or reading the response exceeded the timeout.
+    TimedOut,
+    /// The response had an unexpected status or body.
+    WrongResponse,
+}
+
+impl FailureKind {
+    /// All kinds, in the order of the report's columns.
+    pub const ALL: [Self; 5] = [Self::Connect, Self::Reset, Self::Truncated, Self::TimedOut, Self::WrongResponse];
+
+    /// Returns the name for reports.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Connect => "connect",
+            Self::Reset => "reset",
+            Self::Truncated => "truncated",
+            Self::TimedOut => "timed out",
+            Self::WrongResponse => "wrong",
+        }
+    }
+}
+
+/// A failed request.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {reason}", kind.label())]
+pub struct RequestError {
+    /// The way in which it failed.
+    pub kind: FailureKind,
+    /// The details.
+    pub reason: String,
+}
+
+impl RequestError {
+    /// Creates an error of this kind.
+    pub fn new(kind: FailureKind, reason: impl ToString) -> Self {
+        Self { kind, reason: reason.to_string() }
+    }
+}
+
+/// A complete response.
+#[derive(Debug)]
+pub struct Response {
+    /// The status code.
+    pub status: u16,
+    /// The status line and the headers, including the blank line after them.
+    head: String,
+    /// The body. Invalid UTF-8 is replaced.
+    pub body: String,
+}
+
+impl Response {
+    /// Returns whether the server announced that it closes the connection.
+    pub fn closes_connection(&self) -> bool {
+        self.head.to_ascii_lowercase().contains("\r\nconnection: close\r\n")
+    }
+
+    /// Returns the error for a response that the caller did not expect.
+    pub fn into_error(self) -> RequestError {
+        let line = self.head.lines().next().unwrap_or_default();
+        RequestError::new(FailureKind::WrongResponse, format!("{line}: {}", self.body.trim()))
+    }
+}
+
+/// Requests `/` on a new connection and returns the body. A status other than 200 is an error. The
+/// timeout applies to connecting, and again to the response.
+pub fn get(target: SocketAddr, timeout: Duration) -> Result<String, RequestError> {
+    let response = get_on(&mut connect(target, timeout)?, "/", false, timeout)?;
+    if response.status == 200 { Ok(response.body) } else { Err(response.into_error()) }
+}
+
+/// Opens a connection for [`get_on`].
+pub fn connect(target: SocketAddr, timeout: Duration) -> Result<TcpStream, RequestError> {
+    let stream = TcpStream::connect_timeout(&target, timeout).map_err(|error| {
+        let kind = if error.kind() == ErrorKind::TimedOut { FailureKind::TimedOut } else { FailureKind::Connect };
+        RequestError::new(kind, error)
+    })?;
+    let configured = stream.set_nodelay(true).and_then(|()| stream.set_write_timeout(Some(timeout)));
+    configured.map_err(|error| RequestError::new(FailureKind::Connect, error))?;
+    Ok(stream)
+}
+
+/// Sends a GET request on an open connection and reads the response.
+pub fn get_on(
+    stream: &mut TcpStream,
+    path: &str,
+    keep_alive: bool,
+    timeout: Duration,
+) -> Result<Response, RequestError> {
+    let close = if keep_alive { "" } else { "Connection: close\r\n" };
+    round_trip(stream, &format!("GET {path} HTTP/1.1\r\nHost: lab\r\n{close}\r\n"), timeout)
+}
+
+/// Sends a request to a Unix socket and returns the response body. A status other than 2xx is an
+/// error that includes the body.
 pub fn request(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<String> {
     request_with_timeout(DEFAULT_TIMEOUT, socket, method, path, body)
 }
 
-/// Like [`request`], with a custom read timeout.
+/// Like [`request`], with a custom timeout.
 pub fn request_with_timeout(
     timeout: Duration,
     socket: &Path,
@@ -25,12 +128,18 @@ pub fn request_with_timeout(
     path: &str,
     body: Option<&Value>,
 ) -> Result<String> {
-    let (status, response) = round_trip(timeout, socket, method, path, body)
-        .with_context(|| format!("{method} {path} at {}", socket.display()))?;
+    let body = body.map(Value::to_string).unwrap_or_default();
+    let request = format!(
+        "{method} {path} HTTP/1.0\r\nHost: lab\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let describe = || format!("{method} {path} at {}", socket.display());
+    let mut stream = UnixStream::connect(socket).with_context(describe)?;
+    let Response { status, body, .. } = round_trip(&mut stream, &request, timeout).with_context(describe)?;
     if !(200..300).contains(&status) {
-        bail!("{method} {path}: {status} {}", response.trim());
+        bail!("{method} {path}: {status} {}", body.trim());
     }
-    Ok(response)
+    Ok(body)
 }
 
 /// Like [`request`], but parses the body as JSON. An empty body becomes `Null`.
@@ -38,7 +147,7 @@ pub fn request_json(socket: &Path, method: &str, path: &str, body: Option<&Value
     request_json_with_timeout(DEFAULT_TIMEOUT, socket, method, path, body)
 }
 
-/// Like [`request_json`], with a custom read timeout.
+/// Like [`request_json`], with a custom timeout.
 pub fn request_json_with_timeout(
     timeout: Duration,
     socket: &Path,
@@ -50,29 +159,98 @@ pub fn request_json_with_timeout(
     if response.trim().is_empty() { Ok(Value::Null) } else { Ok(serde_json::from_str(&response)?) }
 }
 
-fn round_trip(
-    timeout: Duration,
-    socket: &Path,
-    method: &str,
-    path: &str,
-    body: Option<&Value>,
-) -> Result<(u16, String)> {
-    let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(timeout))?;
-    let body = body.map(Value::to_string).unwrap_or_default();
-    let head = format!(
-        "{method} {path} HTTP/1.0\r\nHost: lab\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(format!("{head}{body}").as_bytes())?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response)?;
-    let response = String::from_utf8_lossy(&response);
-    let (head, body) = response.split_once("\r\n\r\n").context("incomplete HTTP response")?;
-    let status = head
-        .split_whitespace()
-        .nth(1)
-        .and_then(|code| code.parse().ok())
-        .context("the HTTP response has no status code")?;
-    Ok((status, body.to_owned()))
+/// A TCP or Unix stream.
+trait Socket: Read + Write {
+    fn limit_reads(&self, timeout: Duration) -> io::Result<()>;
+}
+
+impl Socket for TcpStream {
+    fn limit_reads(&self, timeout: Duration) -> io::Result<()> {
+        self.set_read_timeout(Some(timeout))
+    }
+}
+
+impl Socket for UnixStream {
+    fn limit_reads(&self, timeout: Duration) -> io::Result<()> {
+        self.set_read_timeout(Some(timeout))
+    }
+}
+
+fn round_trip(stream: &mut impl Socket, request: &str, timeout: Duration) -> Result<Response, RequestError> {
+    let deadline = Instant::now() + timeout;
+    stream.write_all(request.as_bytes()).map_err(|error| RequestError::new(classify(&error), error))?;
+    read_response(stream, deadline)
+}
+
+/// Reads one response. Without `Content-Length`, the body ends when the connection closes.
+fn read_response(stream: &mut impl Socket, deadline: Instant) -> Result<Response, RequestError> {
+    let mut bytes = Vec::new();
+    let mut expected: Option<(usize, Option<usize>)> = None;
+    loop {
+        if let Some((head, Some(length))) = expected
+            && bytes.len() >= head + length
+        {
+            break;
+        }
+        let mut buffer = [0; 16 * 1024];
+        let count = match read(stream, &mut buffer, deadline) {
+            Ok(count) => count,
+            Err(error) if bytes.is_empty() || classify(&error) == FailureKind::TimedOut => {
+                return Err(RequestError::new(classify(&error), error));
+            }
+            Err(error) => return Err(RequestError::new(FailureKind::Truncated, error)),
+        };
+        match (count, expected) {
+            (0, Some((_, None))) => break,
+            (0, _) if bytes.is_empty() => {
+                return Err(RequestError::new(FailureKind::Reset, "connection closed without a response"));
+            }
+            (0, _) => {
+                return Err(RequestError::new(
+                    FailureKind::Truncated,
+                    format!("connection closed after {} bytes", bytes.len()),
+                ));
+            }
+            (count, _) => bytes.extend(buffer.get(..count).unwrap_or_default()),
+        }
+        if bytes.len() > MAX_RESPONSE_BYTES {
+            return Err(RequestError::new(FailureKind::WrongResponse, "response too large"));
+        }
+        if expected.is_none()
+            && let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n")
+        {
+            let head = String::from_utf8_lossy(bytes.get(..end + 4).unwrap_or_default()).to_ascii_lowercase();
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
+            expected = Some((end + 4, length));
+        }
+    }
+    let body_start = expected.map_or(0, |(head, _)| head);
+    let body = bytes.split_off(body_start.min(bytes.len()));
+    let head = String::from_utf8_lossy(&bytes).into_owned();
+    let status = head.strip_prefix("HTTP/1.").and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
+    let status = status.ok_or_else(|| RequestError::new(FailureKind::WrongResponse, "no HTTP status line"))?;
+    Ok(Response { status, head, body: String::from_utf8_lossy(&body).into_owned() })
+}
+
+fn read(stream: &mut impl Socket, buffer: &mut [u8], deadline: Instant) -> io::Result<usize> {
+    loop {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        stream.limit_reads(remaining)?;
+        match stream.read(buffer) {
+            // A signal to this process, such as SIGSTOP and SIGCONT, is not a server failure.
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            read => return read,
+        }
+    }
+}
+
+fn classify(error: &io::Error) -> FailureKind {
+    match error.kind() {
+        // The error kind of a socket timeout depends on the operating system.
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => FailureKind::TimedOut,
+        _ => FailureKind::Reset,
+    }
 }

@@ -1,7 +1,8 @@
 //! The lab's image registry and test images. The registry listens on the bridge, so nodes perform
 //! real pulls.
 
-use super::process::{sh_ok, wait_until, write_pid_file};
+use super::process::{sh_ok, write_pid_file};
+use super::wait_until;
 use super::{Lab, SUBNET};
 use anyhow::{Context, Result, ensure};
 use std::fs;

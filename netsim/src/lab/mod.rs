@@ -22,7 +22,7 @@ mod clock;
 mod disk;
 mod engine;
 pub mod faults;
-mod http;
+pub mod http;
 mod images;
 pub mod load;
 mod mesh_bench;
@@ -31,10 +31,11 @@ mod process;
 mod state;
 pub mod swarm_bench;
 mod teardown;
+mod wait;
 mod watchdog;
 
 pub use images::image;
-pub use process::wait_until;
+pub use wait::wait_until;
 
 use anyhow::{Result, bail, ensure};
 use process::{MARKER_ENV, search_path, sh_ok};

@@ -3,11 +3,12 @@
 //! A pid file stores both the pid and the start time, so a reused pid is never mistaken for a lab
 //! process.
 
+use super::wait_until;
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -86,16 +87,6 @@ fn marked_pids(marker: &str) -> Vec<u32> {
         environment.split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes())
     };
     pids.filter(has_marker).collect()
-}
-
-/// Polls until `condition` holds. After `timeout`, returns an error that includes `description`.
-pub fn wait_until(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) -> Result<()> {
-    let deadline = Instant::now() + timeout;
-    while !condition() {
-        ensure!(Instant::now() < deadline, "timed out after {} s waiting until {description}", timeout.as_secs());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    Ok(())
 }
 
 /// Returns `PATH` plus the `sbin` directories, which contain `dockerd` and `ip`.

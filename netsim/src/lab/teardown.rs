@@ -1,6 +1,7 @@
 //! Lab teardown. Works from any process, and also for a lab that was only partly created.
 
-use super::process::{kill_marked, sh_ok, wait_until};
+use super::process::{kill_marked, sh_ok};
+use super::wait_until;
 use super::{CGROUP, Lab};
 use anyhow::Result;
 use std::time::Duration;

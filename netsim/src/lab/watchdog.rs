@@ -49,7 +49,6 @@ fn lab_command() -> Option<Vec<OsString>> {
     if current_exe.file_name().is_some_and(|name| name == "netsim") {
         return Some(vec![current_exe.into(), "lab".into()]);
     }
-    let candidates = current_exe.ancestors().skip(1).take(2).map(|dir| dir.join("lab"));
-    let lab = { candidates }.find(|lab| lab.is_file())?;
+    let lab = current_exe.ancestors().skip(1).take(2).map(|dir| dir.join("lab")).find(|lab| lab.is_file())?;
     Some(vec![lab.into()])
 }

@@ -2,8 +2,8 @@
 
 use super::event_log::{locked, wall_ms};
 use crate::lab::address;
-use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use crate::lab::http::{self, FailureKind, RequestError};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -48,7 +48,8 @@ impl Clients {
             let started_ms = wall_ms();
             match request(node, *port, service) {
                 Ok(()) => drop(self.succeeded.fetch_add(1, Ordering::Relaxed)),
-                Err(reason) => {
+                Err(error) => {
+                    let reason = error.to_string();
                     let failure = Failure { started_ms, ended_ms: wall_ms(), node, port: *port, reason };
                     let mut failures = locked(&self.failures);
                     if failures.len() < MAX_RECORDED_FAILURES {
@@ -74,15 +75,11 @@ impl Clients {
 
 /// Sends one request from outside the cluster. Succeeds on a complete response from any replica of
 /// `service`.
-pub fn request(node: usize, port: u16, service: &str) -> Result<(), String> {
-    let describe = |error: std::io::Error| error.to_string();
-    let ip: IpAddr = address(node).parse().map_err(|_| "no address".to_owned())?;
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(ip, port), REQUEST_TIMEOUT).map_err(describe)?;
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT)).map_err(describe)?;
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n").map_err(describe)?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).map_err(describe)?;
-    let response = String::from_utf8_lossy(&response);
-    let complete = response.contains("Hello from greeter ") && response.ends_with(&format!(" of {service}\n"));
-    if complete { Ok(()) } else { Err(format!("unexpected response {response:?}")) }
+pub fn request(node: usize, port: u16, service: &str) -> Result<(), RequestError> {
+    let ip = address(node).parse().map_err(|error| RequestError::new(FailureKind::Connect, error))?;
+    let body = http::get(SocketAddr::new(ip, port), REQUEST_TIMEOUT)?;
+    if body.starts_with("Hello from greeter ") && body.ends_with(&format!(" of {service}\n")) {
+        return Ok(());
+    }
+    Err(RequestError::new(FailureKind::WrongResponse, format!("unexpected response {body:?}")))
 }

@@ -7,6 +7,7 @@ mod client;
 pub mod faults;
 pub mod scenarios;
 
+use super::http::FailureKind;
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,36 +29,6 @@ pub enum Mode {
     KeepAlive,
     /// A new connection for each request; the server takes 1.5 s to respond.
     Slow,
-}
-
-/// The way in which a request failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FailureKind {
-    /// The connection could not be established.
-    Connect,
-    /// The connection closed before any byte of the response arrived.
-    Reset,
-    /// The connection closed in the middle of the response.
-    Truncated,
-    /// Connecting or reading the response exceeded the timeout.
-    TimedOut,
-    /// The response had an unexpected status or body.
-    WrongResponse,
-}
-
-impl FailureKind {
-    /// All kinds, in the order of the report's columns.
-    pub const ALL: [Self; 5] = [Self::Connect, Self::Reset, Self::Truncated, Self::TimedOut, Self::WrongResponse];
-
-    fn label(self) -> &'static str {
-        match self {
-            Self::Connect => "connect",
-            Self::Reset => "reset",
-            Self::Truncated => "truncated",
-            Self::TimedOut => "timed out",
-            Self::WrongResponse => "wrong",
-        }
-    }
 }
 
 /// Settings of a load.
@@ -258,11 +229,9 @@ mod tests {
             expected_prefix: "Hello".to_owned(),
         };
         let load = Load::start(config).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while load.completed() < requests {
-            assert!(Instant::now() < deadline, "{} requests of {requests}", load.completed());
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let is_done = || Ok(load.completed() >= requests);
+        let waited = crate::lab::wait::poll(Duration::from_secs(30), |_| Duration::from_millis(1), is_done).unwrap();
+        assert!(waited.is_some(), "{} requests of {requests}", load.completed());
         load.stop()
     }
 

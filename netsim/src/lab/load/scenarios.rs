@@ -4,7 +4,7 @@
 //! request may fail, except in the cases listed in `LoadScenario::allows_failures`.
 
 use super::{Load, LoadConfig, LoadReport, Mode, header};
-use crate::lab::http::request_json;
+use crate::lab::http::{self, request_json};
 use crate::lab::{Lab, address, image, wait_until};
 use anyhow::{Context, Result, ensure};
 use std::net::SocketAddr;
@@ -119,21 +119,7 @@ pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
     wait_replicas(lab, 1, 5)?;
     for (node, (port, _)) in (1..=lab.config.nodes).flat_map(|node| PORTS.map(|port| (node, port))) {
         let target = target(node, port)?;
-        let responds = || {
-            let load = |mode| LoadConfig {
-                targets: vec![target],
-                mode,
-                ..load_config(Vec::new(), Mode::New, 1, Duration::ZERO)
-            };
-            let probe = Load::start(load(Mode::New));
-            probe.is_ok_and(|probe| {
-                let deadline = Instant::now() + REQUEST_TIMEOUT;
-                while probe.completed() == 0 && Instant::now() < deadline {
-                    std::thread::sleep(Duration::from_millis(10));
-                }
-                probe.stop().failures() == 0
-            })
-        };
+        let responds = || http::get(target, REQUEST_TIMEOUT).is_ok_and(|body| body.starts_with("Hello from greeter "));
         wait_until(&format!("node {node} responds on port {port}"), TIMEOUT, responds)?;
     }
     Ok(())
@@ -351,8 +337,8 @@ pub fn measure_idle_connections(lab: &Lab, node: usize, port: u16, count: usize)
     let before = rss_kib(pid)?;
     let mut connections = Vec::with_capacity(count);
     for number in 0..count {
-        let mut stream = super::client::open(target, REQUEST_TIMEOUT)?;
-        super::client::round_trip(&mut stream, REQUEST_TIMEOUT)
+        let mut stream = http::connect(target, REQUEST_TIMEOUT)?;
+        http::get_on(&mut stream, "/", true, REQUEST_TIMEOUT)
             .with_context(|| format!("the request on connection {number}"))?;
         connections.push(stream);
     }

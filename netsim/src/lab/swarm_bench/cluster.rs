@@ -5,6 +5,7 @@
 use super::orchestrator::{MANAGERS, Orchestrator};
 use crate::lab::bench::running_containers;
 use crate::lab::http::{request, request_json, request_json_with_timeout};
+use crate::lab::wait::poll;
 use crate::lab::{Lab, image};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -81,16 +82,7 @@ impl<'l> Cluster<'l> {
         timeout: Duration,
         mut condition: impl FnMut(&Self) -> Result<bool>,
     ) -> Result<Option<Duration>> {
-        let started_at = Instant::now();
-        loop {
-            if condition(self).unwrap_or(false) {
-                return Ok(Some(started_at.elapsed()));
-            }
-            if started_at.elapsed() > timeout {
-                return Ok(None);
-            }
-            std::thread::sleep(POLL_INTERVAL.max(started_at.elapsed() / 100));
-        }
+        poll(timeout, |waited| POLL_INTERVAL.max(waited / 100), || Ok(condition(self).unwrap_or(false)))
     }
 
     /// Returns the numbers of the nodes that are ready.

@@ -1,0 +1,29 @@
+//! Waiting for a condition, with a deadline.
+
+use anyhow::{Result, ensure};
+use std::time::{Duration, Instant};
+
+/// Polls until `condition` holds. After `timeout`, returns an error that includes `description`.
+pub fn wait_until(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) -> Result<()> {
+    let waited = poll(timeout, |_| Duration::from_millis(50), || Ok(condition()))?;
+    ensure!(waited.is_some(), "timed out after {} s waiting until {description}", timeout.as_secs());
+    Ok(())
+}
+
+/// Polls until `condition` holds or fails. Returns the time waited, or `None` after `timeout`.
+/// `interval` maps the time waited so far to the pause before the next attempt.
+pub fn poll(
+    timeout: Duration,
+    interval: impl Fn(Duration) -> Duration,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<Option<Duration>> {
+    let started_at = Instant::now();
+    while !condition()? {
+        let waited = started_at.elapsed();
+        if waited >= timeout {
+            return Ok(None);
+        }
+        std::thread::sleep(interval(waited));
+    }
+    Ok(Some(started_at.elapsed()))
+}
