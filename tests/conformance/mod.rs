@@ -1,7 +1,7 @@
 //! Conformance suites for the behaviour that the core requires of its drivers.
 //!
 //! The same suites run against the real drivers (engine, network and storage) and the simulated
-//! ones (`netsim/tests/conformance.rs`), so that they cannot diverge.
+//! ones (`netsim/tests/sim/drivers.rs`), so that they cannot diverge.
 //!
 //! The suites use only the core's types. A driver's `next` method waits for an event and panics if
 //! none arrives.

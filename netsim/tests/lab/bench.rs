@@ -1,30 +1,18 @@
 //! Smoke test of the benchmark against Docker Swarm.
 //!
-//! It runs one short step on both orchestrators and checks the written reports. Without root or
-//! dockerd, it prints `SKIPPED` and passes.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+//! It runs one short step on both orchestrators and checks the written reports.
 
-mod common;
-
-use common::peer_binary;
-use netsim::lab::Lab;
+use crate::support::LabSlot;
 use netsim::lab::swarm_bench::{SwarmBenchConfig, run};
 use serde_json::Value;
 use std::fs;
-use std::path::PathBuf;
 
 #[test]
 fn benchmark_measures_both_orchestrators_and_writes_reports() {
-    let peer = peer_binary();
-    let missing =
-        Lab::missing_prerequisite().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-    if let Some(reason) = missing {
-        eprintln!("SKIPPED: the comparison on real engines did not run: {reason}");
-        return;
-    }
+    let Some((slot, peer)) = LabSlot::acquire_with_peer() else { return };
+    let dir = slot.dir.clone();
     let docs = tempfile::tempdir().unwrap();
     fs::write(docs.path().join("benchmarks.md"), "# Benchmarks\n\nwritten by hand\n").unwrap();
-    let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
     let steps = vec!["rollback".to_owned()];
     run(&SwarmBenchConfig { dir, peer, rounds: 1, steps, docs: docs.path().to_owned() }).unwrap();
     let report: Value =

@@ -1,11 +1,7 @@
 //! End-to-end test of a service's lifecycle on four real engines: create, scale, update, roll back,
 //! drain and remove.
-//!
-//! Without root or dockerd, the tests print `SKIPPED` and pass.
 
-mod common;
-
-use common::{Cluster, start_load};
+use crate::support::{Cluster, start_load};
 use netsim::lab::{address, image};
 
 #[test]

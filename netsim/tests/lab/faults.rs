@@ -1,14 +1,8 @@
 //! Fault tests on real engines: killed agents, power cuts and failed links.
-//!
-//! Without root or dockerd, the tests print `SKIPPED` and pass.
 
-#![allow(clippy::disallowed_methods)]
-
-mod common;
-
-use common::{Cluster, start_load};
+use crate::support::{Cluster, LabSlot, start_load};
 use netsim::lab::faults::{FaultsConfig, Scenario, run};
-use netsim::lab::{Lab, image};
+use netsim::lab::image;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -132,18 +126,11 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
 
 /// Runs one scenario of `lab faults`, with few repetitions, and checks that it passes.
 fn assert_scenario_passes(scenario: Scenario, old_binary: Option<PathBuf>) {
-    let peer = common::peer_binary();
-    let missing =
-        Lab::missing_prerequisite().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-    if let Some(reason) = missing {
-        eprintln!("SKIPPED: {} did not run on real engines: {reason}", scenario.name());
-        return;
-    }
-    let before = common::clean_host_resources();
-    let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
+    let Some((slot, peer)) = LabSlot::acquire_with_peer() else { return };
+    let dir = slot.dir.clone();
     let results =
         run(&FaultsConfig { dir, peer, seed: 1, times: 20, old_binary, artifacts_dir: None }, &[scenario]).unwrap();
-    assert_eq!(common::host_resources(), before, "the lab left resources behind");
+    slot.assert_nothing_left();
     assert!(results.iter().all(|result| result.violations.is_empty()), "{results:#?}");
 }
 
@@ -157,13 +144,12 @@ fn invariants_hold_when_agents_are_killed_at_random() {
     assert_scenario_passes(Scenario::Kills, None);
 }
 
-/// Requires `PEER_OLD_BIN`, because building an older binary takes longer than all of these tests.
+/// Building an older binary takes longer than all of these tests, so this one runs only on request.
 #[test]
+#[ignore = "needs an older `peer` binary in PEER_OLD_BIN"]
 fn invariants_hold_when_agents_are_upgraded_under_load() {
-    match std::env::var_os("PEER_OLD_BIN") {
-        Some(old_binary) => assert_scenario_passes(Scenario::Upgrade, Some(old_binary.into())),
-        None => eprintln!("SKIPPED: the upgrade test did not run: PEER_OLD_BIN is not set"),
-    }
+    let old_binary = std::env::var_os("PEER_OLD_BIN").expect("PEER_OLD_BIN should be set");
+    assert_scenario_passes(Scenario::Upgrade, Some(old_binary.into()));
 }
 
 #[test]

@@ -1,5 +1,4 @@
 //! Simulator tests: a few seeds of each profile, determinism, and the regression plans in `seeds/`.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
 use netsim::sim::plan::Plan;

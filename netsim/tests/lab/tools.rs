@@ -1,16 +1,13 @@
 //! Tests of the `docker` CLI against agents on real engines.
 //!
 //! They cover a stack with networks, a secret, a config and a volume, from deployment to complete
-//! removal. Without root or dockerd, the tests print `SKIPPED` and pass.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+//! removal.
 
-use netsim::lab::{Lab, LabConfig, address, image, wait_until};
+use crate::support::{LabSlot, TIMEOUT, get};
+use netsim::lab::{Lab, LabConfig, image, wait_until};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
-
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A Compose file. The test replaces `IMAGE` with the lab's image.
 const STACK: &str = r"
@@ -30,29 +27,17 @@ configs: {motd: {file: ./motd}}
 ";
 const DEPLOY: &str = "stack deploy --detach=false --resolve-image never -c compose.yml st";
 
-/// Returns the `peer` binary of this build, which is two levels above the test binary.
-fn peer_binary() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join("peer")
-}
-
 struct DockerCli {
     lab: Lab,
     dir: tempfile::TempDir,
+    _slot: LabSlot,
 }
 
 impl DockerCli {
     fn start(nodes: usize) -> Option<Self> {
-        let peer = peer_binary();
-        let missing = Lab::missing_prerequisite()
-            .or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-        if let Some(reason) = missing {
-            eprintln!("SKIPPED: the tests on real engines did not run: {reason}");
-            return None;
-        }
-        let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-        let lab = Lab::up(LabConfig { nodes, dir, peer: Some(peer) }).unwrap();
-        Some(Self { lab, dir: tempfile::tempdir().unwrap() })
+        let (slot, peer) = LabSlot::acquire_with_peer()?;
+        let lab = Lab::up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap();
+        Some(Self { lab, dir: tempfile::tempdir().unwrap(), _slot: slot })
     }
 
     fn command(&self, socket: &Path, args: &str) -> (bool, String) {
@@ -85,15 +70,9 @@ impl DockerCli {
     }
 }
 
-fn curl(node: usize) -> String {
-    curl_at(node, 9000)
-}
-
-fn curl_at(node: usize, port: u16) -> String {
-    let url = format!("http://{}:{port}/", address(node));
-    let output = Command::new("curl").args(["-s", "-S", "-m", "5", &url]).output().unwrap();
-    assert!(output.status.success(), "node {node}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
+/// Returns the response of the stack's published port on a node.
+fn greeting(node: usize) -> String {
+    get(node, 9000).unwrap()
 }
 
 #[test]
@@ -116,7 +95,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
     cli.wait_for_output(2, "stack services st", |table| table.contains("2/2"));
 
     for node in [1, 2] {
-        assert!(curl(node).starts_with("Hello from greeter 1"));
+        assert!(greeting(node).starts_with("Hello from greeter 1"));
         let id = cli.run(node, "ps -q --filter name=st_web");
         let format = "{{range.Mounts}}{{.Source}}={{.Destination}}={{.RW}};{{end}}";
         let mounts = cli.run(node, &format!("inspect --format {format} {}", id.trim()));
@@ -142,9 +121,9 @@ fn stack_deploys_updates_and_is_removed_completely() {
 
     fs::write(cli.dir.path().join("compose.yml"), STACK.replace("IMAGE", &image("2"))).unwrap();
     cli.run(2, DEPLOY);
-    assert!(curl(1).starts_with("Hello from greeter 2") && curl(2).starts_with("Hello from greeter 2"));
+    assert!(greeting(1).starts_with("Hello from greeter 2") && greeting(2).starts_with("Hello from greeter 2"));
     cli.run(1, "service rollback -q st_web");
-    assert!(curl(2).starts_with("Hello from greeter 1"));
+    assert!(greeting(2).starts_with("Hello from greeter 1"));
 
     cli.run(1, "stack rm st");
     for node in [1, 2] {
@@ -175,7 +154,7 @@ fn host_network_devices_and_templates_reach_containers() {
     cli.run(1, &format!("service create -q --name web {flags} {}", image("1")));
     assert!(cli.run(2, "service inspect --pretty web").contains("Networks: host"));
     for node in [1, 2] {
-        assert!(curl_at(node, 5000).starts_with("Hello from greeter 1"), "on the node's own port");
+        assert!(get(node, 5000).unwrap().starts_with("Hello from greeter 1"), "on the node's own port");
         let id = cli.run(node, "ps -q --filter name=web.");
         let inspected = cli.run(node, &format!("inspect {}", id.trim()));
         let inspected: serde_json::Value = serde_json::from_str(&inspected).unwrap();

@@ -1,11 +1,7 @@
 //! Runs the conformance suites of the real engine, disk and network drivers against the simulated
 //! ones.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-#[path = "../../tests/conformance/mod.rs"]
-mod conformance;
-
-use conformance::{disk, engine, net};
+use crate::conformance::{disk, engine, net};
 use netsim::sim::conformance::{DriverHarness, Writes};
 use peer_core::io::{Event, PersistId};
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
@@ -60,7 +56,7 @@ impl engine::EngineDriver for SimEngine {
 }
 
 mod engine_suite {
-    crate::conformance::conformance_tests!(engine, crate::SEEDS.map(crate::SimEngine::new));
+    crate::conformance::conformance_tests!(engine, super::SEEDS.map(super::SimEngine::new));
 }
 
 struct SimDisk(DriverHarness);
@@ -121,12 +117,13 @@ fn is_suite_key(key: &[u8]) -> bool {
 mod disk_suite {
     crate::conformance::conformance_tests!(
         crate::conformance::disk,
-        crate::SEEDS.map(crate::SimDisk::new),
+        super::SEEDS.map(super::SimDisk::new),
         writes_are_reported_in_order,
         crash_keeps_reported_writes_and_prefix_of_others,
         overwrites_and_deletions_survive_crash,
         restart_continues_from_stored_contents,
         full_disk_fails_writes_until_space_is_freed,
+        writes_after_failure_fail_until_retry,
     );
 }
 
@@ -179,5 +176,5 @@ impl net::NetDriver for SimNet {
 }
 
 mod net_suite {
-    crate::conformance::conformance_tests!(net, crate::SEEDS.map(crate::SimNet::new));
+    crate::conformance::conformance_tests!(net, super::SEEDS.map(super::SimNet::new));
 }

@@ -1,12 +1,9 @@
 //! Tests of the lab's own guarantees.
 //!
 //! The lab must leave nothing behind, however its creating process exits, and must not modify
-//! resources that it did not create. Without root or dockerd, the tests print `SKIPPED` and pass.
+//! resources that it did not create.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
-
+use crate::support::LabSlot;
 use netsim::lab::{Lab, LabConfig, NODES_MAX, address, image, namespace, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,14 +11,6 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-fn can_run() -> bool {
-    let missing = Lab::missing_prerequisite();
-    if let Some(reason) = &missing {
-        eprintln!("SKIPPED: the lab's own tests did not run: {reason}");
-    }
-    missing.is_none()
-}
 
 fn dir(name: &str) -> PathBuf {
     PathBuf::from(format!("/tmp/li{}{name}", std::process::id()))
@@ -53,11 +42,8 @@ fn sh(command: &str) -> String {
 
 #[test]
 fn detached_lab_can_be_controlled_and_removed_by_another_process() {
-    if !can_run() {
-        return;
-    }
+    let Some(slot) = LabSlot::acquire() else { return };
     let dir = dir("a");
-    let resources_before = common::host_resources();
     Lab::up(LabConfig { nodes: 2, dir: dir.clone(), peer: None }).unwrap().detach();
 
     assert_lab_fails(&dir, &["up", "--no-agents"], "exists: is a lab up already?");
@@ -100,19 +86,17 @@ fn detached_lab_can_be_controlled_and_removed_by_another_process() {
 
     lab_ok(&dir, &["down"]);
     assert!(!dir.exists());
-    assert_eq!(common::host_resources(), resources_before);
+    slot.assert_nothing_left();
     assert_lab_fails(&dir, &["down"], "no lab in");
 }
 
 #[test]
 fn nothing_is_left_when_creator_is_killed() {
-    if !can_run() {
-        return;
-    }
+    let Some(slot) = LabSlot::acquire() else { return };
     // Send the signal either immediately or while the engines are starting.
     for (signal, late) in [("INT", false), ("INT", true), ("KILL", true)] {
+        println!("SIG{signal}, late: {late}");
         let dir = dir("k");
-        let resources_before = common::host_resources();
         let mut creator = Command::new(env!("CARGO_BIN_EXE_lab"))
             .arg("--dir")
             .arg(&dir)
@@ -126,23 +110,16 @@ fn nothing_is_left_when_creator_is_killed() {
         sh(&format!("kill -{signal} {}", creator.id()));
         assert!(!creator.wait().unwrap().success());
         wait_until(&format!("{} is gone", dir.display()), TIMEOUT, || !dir.exists()).unwrap();
-        assert_eq!(
-            common::host_resources(),
-            resources_before,
-            "SIG{signal}, {}",
-            if late { "late" } else { "at once" }
-        );
+        slot.assert_nothing_left();
     }
 }
 
 #[test]
 fn orphaned_lab_is_removed_by_next_lab() {
-    if !can_run() {
-        return;
-    }
-    let resources_before = common::host_resources();
+    let Some(slot) = LabSlot::acquire() else { return };
     let up = |dir: &Path, nodes| Lab::up(LabConfig { nodes, dir: dir.to_owned(), peer: None });
     for dir_deleted in [false, true] {
+        println!("directory deleted: {dir_deleted}");
         let (dead, next) = (dir("d"), dir("n"));
         up(&dead, 2).unwrap().detach();
         // Kill all of the lab's processes. In the second pass, also delete its directory.
@@ -154,29 +131,25 @@ fn orphaned_lab_is_removed_by_next_lab() {
         }
         up(&next, 1).unwrap().down().unwrap();
         assert!(!dead.exists() && !next.exists());
-        assert_eq!(common::host_resources(), resources_before, "cleared: {dir_deleted}");
+        slot.assert_nothing_left();
     }
 }
 
 #[test]
 fn nothing_is_left_when_up_fails() {
-    if !can_run() {
-        return;
-    }
-    let (dir, resources_before) = (dir("f"), common::host_resources());
+    let Some(slot) = LabSlot::acquire() else { return };
+    let dir = dir("f");
     let Err(error) = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: Some("/bin/false".into()) }) else {
         panic!()
     };
     assert!(format!("{error:#}").contains("the agent of node 1 exited"), "{error:#}");
     assert!(!dir.exists());
-    assert_eq!(common::host_resources(), resources_before);
+    slot.assert_nothing_left();
 }
 
 #[test]
 fn foreign_resources_are_not_removed() {
-    if !can_run() {
-        return;
-    }
+    let Some(_slot) = LabSlot::acquire() else { return };
     // Use the highest node number, so that a leftover from this test cannot block other tests.
     let (foreign, dir) = (namespace(NODES_MAX), dir("s"));
     let config = || LabConfig { nodes: NODES_MAX, dir: dir.clone(), peer: None };

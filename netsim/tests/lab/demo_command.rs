@@ -4,20 +4,11 @@
 //! kills a node. After Ctrl-C, nothing may remain. They use the built-in engine, and also a real
 //! Docker Engine if they run as root.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+use crate::support::{LabSlot, TIMEOUT, peer_binary, require_peer};
 use netsim::lab::{Lab, LabConfig, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
-
-const TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Returns the `peer` binary of this build, which is two levels above the test binary.
-fn peer_binary() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    test.ancestors().nth(2).unwrap().join("peer")
-}
 
 /// A running `peer demo` and its output so far.
 struct Demo {
@@ -156,8 +147,7 @@ fn run_suggested_commands(demo: &Demo) {
 #[test]
 #[cfg(target_os = "linux")]
 fn demo_commands_work_on_built_in_engine() {
-    if !peer_binary().exists() {
-        eprintln!("SKIPPED: the demo did not run: {} is not built", peer_binary().display());
+    if require_peer().is_none() {
         return;
     }
     let demo = Demo::start("demo", &["env"]);
@@ -168,8 +158,7 @@ fn demo_commands_work_on_built_in_engine() {
 #[test]
 #[cfg(target_os = "linux")]
 fn agents_exit_when_demo_is_killed() {
-    if !peer_binary().exists() {
-        eprintln!("SKIPPED: the demo did not run: {} is not built", peer_binary().display());
+    if require_peer().is_none() {
         return;
     }
     let mut demo = Demo::start("demo", &["env"]);
@@ -184,12 +173,7 @@ fn agents_exit_when_demo_is_killed() {
 
 #[test]
 fn demo_commands_work_on_docker_engine() {
-    let missing =
-        Lab::missing_prerequisite().or_else(|| (!peer_binary().exists()).then(|| "peer is not built".to_owned()));
-    if let Some(reason) = missing {
-        eprintln!("SKIPPED: the demo over a real Docker Engine did not run: {reason}");
-        return;
-    }
+    let Some((_slot, _)) = LabSlot::acquire_with_peer() else { return };
     let dir = PathBuf::from(format!("/tmp/pd{}", std::process::id()));
     let mut lab = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: None }).unwrap();
     let socket = dir.join("1/docker.sock").display().to_string();

@@ -3,7 +3,6 @@
 //!
 //! Run with `--nocapture` to see the seed and the invariant. `netsim injected --seeds 10` prints
 //! detection rates.
-#![allow(clippy::disallowed_methods)]
 
 use std::process::Command;
 

@@ -1,14 +1,9 @@
 //! Mesh tests on real engines: planned changes fail no request, and faults fail only unavoidable
 //! ones.
 //!
-//! These are shorter runs of `lab scenarios` and `lab mesh-faults`. Without root or dockerd, the
-//! tests print `SKIPPED` and pass.
+//! These are shorter runs of `lab scenarios` and `lab mesh-faults`.
 
-#![allow(clippy::disallowed_methods)]
-
-mod common;
-
-use common::Cluster;
+use crate::support::Cluster;
 use netsim::lab::address;
 use netsim::lab::load::faults::{self, Fault};
 use netsim::lab::load::scenarios::{self, LoadScenario, ScenarioConfig};

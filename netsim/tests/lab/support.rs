@@ -1,11 +1,12 @@
 //! Shared helpers for the lab tests: a cluster that runs the greeter image, and queries of its
 //! state.
-#![allow(dead_code, clippy::disallowed_methods, clippy::disallowed_types)]
 
-use netsim::lab::{Lab, LabConfig, address, image, wait_until};
+use netsim::lab::{Lab, LabConfig, address, http, image, wait_until};
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub const TIMEOUT: Duration = Duration::from_secs(90);
@@ -20,9 +21,71 @@ pub fn peer_binary() -> PathBuf {
     test.ancestors().nth(2).unwrap().join("peer")
 }
 
+/// Reports that a test cannot run on this machine. Panics in CI, where every test must run.
+pub fn skip(reason: &str) {
+    assert!(std::env::var_os("CI").is_none(), "the test cannot run, but CI is set: {reason}");
+    eprintln!("SKIPPED: {reason}");
+}
+
+/// Returns the `peer` binary. Skips the test if it is not built.
+pub fn require_peer() -> Option<PathBuf> {
+    let peer = peer_binary();
+    if !peer.exists() {
+        skip(&format!("{} is not built", peer.display()));
+        return None;
+    }
+    Some(peer)
+}
+
+/// The right to start a lab. A machine can run only one lab at a time.
+pub struct LabSlot {
+    /// A directory for the lab.
+    pub dir: PathBuf,
+    resources_before: String,
+    _lock: MutexGuard<'static, ()>,
+}
+
+impl LabSlot {
+    /// Waits until no lab exists. Skips the test if this machine cannot run a lab.
+    pub fn acquire() -> Option<Self> {
+        static LOCK: Mutex<()> = Mutex::new(());
+        if let Some(reason) = Lab::missing_prerequisite() {
+            skip(&format!("the lab cannot run: {reason}"));
+            return None;
+        }
+        let lock = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        // If the runner killed an earlier test, its watchdog may still be tearing down that lab.
+        wait_until("no other lab is up", TIMEOUT, || {
+            Lab::remove_orphaned_labs().unwrap();
+            !host_resources().contains("peerlab")
+        })
+        .unwrap();
+        let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
+        Some(Self { dir, resources_before: host_resources(), _lock: lock })
+    }
+
+    /// Like [`LabSlot::acquire`], and also returns the `peer` binary.
+    pub fn acquire_with_peer() -> Option<(Self, PathBuf)> {
+        let peer = require_peer()?;
+        Some((Self::acquire()?, peer))
+    }
+
+    /// Checks that the host has the same resources as before the test.
+    #[track_caller]
+    pub fn assert_nothing_left(&self) {
+        assert_eq!(host_resources(), self.resources_before, "the lab left resources behind");
+    }
+}
+
+/// Requests a published port from outside the cluster and returns the body.
+pub fn get(node: usize, port: u16) -> Result<String, http::RequestError> {
+    http::get(SocketAddr::new(address(node).parse().unwrap(), port), Duration::from_secs(5))
+}
+
 pub struct Cluster {
     pub lab: Lab,
-    resources_before: String,
+    /// Declared after `lab`, so that it is released after the teardown.
+    slot: LabSlot,
 }
 
 /// One task, as shown by `service ps`.
@@ -38,7 +101,7 @@ pub struct TaskRow {
 }
 
 impl Cluster {
-    /// Starts a cluster. If this machine cannot run a lab, prints `SKIPPED` and returns `None`.
+    /// Starts a cluster. Skips the test if this machine cannot run a lab.
     pub fn up(nodes: usize) -> Option<Self> {
         Self::bring_up(nodes, Lab::up)
     }
@@ -49,16 +112,8 @@ impl Cluster {
     }
 
     fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Option<Self> {
-        let peer = peer_binary();
-        let missing = Lab::missing_prerequisite()
-            .or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-        if let Some(reason) = missing {
-            eprintln!("SKIPPED: the tests on real engines did not run: {reason}");
-            return None;
-        }
-        let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-        let resources_before = clean_host_resources();
-        let cluster = Self { resources_before, lab: up(LabConfig { nodes, dir, peer: Some(peer) }).unwrap() };
+        let (slot, peer) = LabSlot::acquire_with_peer()?;
+        let cluster = Self { lab: up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap(), slot };
         cluster.wait_ready(1, nodes);
         Some(cluster)
     }
@@ -156,10 +211,7 @@ impl Cluster {
     pub fn wait_response(&self, node: usize, port: u16) -> String {
         let mut response = String::new();
         self.wait_until(node, &format!("node {node} responds on port {port}"), || {
-            let url = format!("http://{}:{port}/", address(node));
-            let output = Command::new("curl").args(["-s", "-S", "-m", "5", &url]).output().unwrap();
-            response = String::from_utf8_lossy(&output.stdout).into_owned();
-            output.status.success()
+            get(node, port).map(|body| response = body).is_ok()
         });
         response
     }
@@ -183,24 +235,13 @@ impl Cluster {
     /// Tears down the lab and checks that it left nothing behind.
     pub fn tear_down(mut self) {
         self.lab.down().unwrap();
-        assert_eq!(host_resources(), self.resources_before, "the lab left resources behind");
+        self.slot.assert_nothing_left();
     }
-}
-
-/// Waits until no lab exists, then returns [`host_resources`]. If the runner killed an earlier
-/// test, its watchdog may still be tearing down that lab.
-pub fn clean_host_resources() -> String {
-    wait_until("no other lab is up", TIMEOUT, || {
-        Lab::remove_orphaned_labs().unwrap();
-        !host_resources().contains("peerlab")
-    })
-    .unwrap();
-    host_resources()
 }
 
 /// Lists the host resources that any lab could create: processes, mounts, namespaces, links,
 /// cgroups, firewall rules and directories.
-pub fn host_resources() -> String {
+fn host_resources() -> String {
     let commands = [
         "pgrep -a 'tini|dockerd|containerd|docker-regist' | cut -d' ' -f2- | grep -v defunct | sort",
         "grep -E 'peerlab|/tmp/(pl|li)[0-9]' /proc/self/mounts",

@@ -1,0 +1,9 @@
+//! Tests of the simulator, its drivers and the model checker. They need no privileges.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests read plan files")]
+
+#[path = "../../../tests/conformance/mod.rs"]
+mod conformance;
+mod drivers;
+mod model;
+mod simulator;
