@@ -1,5 +1,7 @@
 //! Command line of the simulator, the model checker and the lab.
 
+#![allow(clippy::disallowed_types, reason = "the program reads plans and writes reports")]
+
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use netsim::sim::coverage::Coverage;
@@ -146,7 +148,7 @@ enum Command {
         #[arg(long)]
         html: Option<PathBuf>,
     },
-    /// Inject each known bug and report how many seeds detect it (requires `--features inject-bugs`)
+    /// Inject each known bug and count the seeds that detect it (requires `--features inject-bugs`)
     Injected {
         /// Inject only the bug with this name
         #[arg(long)]

@@ -131,7 +131,7 @@ impl Cluster {
             hostname: format!("n{n}"),
             addr: SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 2377)),
             agent_version: "sim".to_owned(),
-            timing: self.timing.clone(),
+            timing: self.timing,
             node_ports_enabled: true,
             durable,
             first_boot: first,
@@ -292,7 +292,8 @@ impl Cluster {
         }
     }
 
-    /// Issues a batch of writes to node `n`'s disk. `is_retry` marks the retry after a failed write.
+    /// Issues a batch of writes to node `n`'s disk. `is_retry` marks the retry after a failed
+    /// write.
     pub fn persist(
         &mut self,
         ctx: &mut Context,

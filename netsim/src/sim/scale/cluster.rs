@@ -93,8 +93,8 @@ impl BenchCluster {
         (cluster, since(membership_converged), since(records_converged))
     }
 
-    /// Starts a cluster as [`BenchCluster::join`] does. Returns the seconds until two nodes use a voter
-    /// set with at least three members.
+    /// Starts a cluster as [`BenchCluster::join`] does. Returns the seconds until two nodes use a
+    /// voter set with at least three members.
     pub fn time_to_three_voters(nodes: usize, seed: u64) -> f64 {
         let world = World::for_benchmark(&plan(nodes, seed), SECOND);
         let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };

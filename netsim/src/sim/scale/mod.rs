@@ -203,6 +203,7 @@ pub fn table(measurements: &[Measurement]) -> String {
 }
 
 /// Returns the resident memory of this process, or 0 if it cannot be read.
+#[allow(clippy::disallowed_types, reason = "the result is only reported and does not affect the run")]
 fn resident_bytes() -> u64 {
     let Ok(file) = std::fs::File::open("/proc/self/statm") else { return 0 };
     let Ok(text) = std::io::read_to_string(file) else { return 0 };
