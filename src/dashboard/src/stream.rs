@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// 10% of a CPU in large clusters.
 const PAUSE_FACTOR: u32 = 9;
 /// Every this many polls, the snapshot is rebuilt to detect changes that
-/// [`peer_core::Core::changes`] does not count.
+/// [`peer_core::Core::change_count`] does not count.
 const FULL_REFRESH_POLLS: u32 = 20;
 /// Interval between requests for each node's CPU and memory usage.
 const USAGE_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -65,7 +65,7 @@ pub struct Broadcaster {
 
 #[derive(Default)]
 struct PollState {
-    /// The value of [`peer_core::Core::changes`] when `snapshot` was taken.
+    /// The value of [`peer_core::Core::change_count`] when `snapshot` was taken.
     change_count: Option<u64>,
     /// Polls since `snapshot` was rebuilt.
     polls: u32,
