@@ -7,11 +7,11 @@ use peer_model::wire::codec;
 use serde::Serialize;
 
 /// The number of the latest generation.
-pub const GENERATION: &[u8] = b"bump";
+pub const GENERATION: &[u8] = b"generation";
 /// The lease's [`peer_lease::DurableState`].
 pub const LEASE: &[u8] = b"lease";
 /// The `promise_floor` and `restored` fields of that state.
-pub const PROMISE_FLOOR: &[u8] = b"vows";
+pub const PROMISE_FLOOR: &[u8] = b"promise-floor";
 /// The member table.
 pub const MEMBERS: &[u8] = b"members";
 /// The expiry times of the run permits of the local tasks.

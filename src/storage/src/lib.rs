@@ -5,7 +5,7 @@
 //! also fail until the caller retries the failed writes, so the disk always holds a prefix of the
 //! requested writes.
 //!
-//! A file that is corrupt, belongs to another program or has a newer version is rejected
+//! A file that is corrupt, belongs to another program or has another version is rejected
 //! unmodified. It is first opened, checked and read through an in-memory copy-on-write view, which
 //! `overlay` implements.
 
@@ -34,7 +34,8 @@ const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const FORMAT_KEY: &str = "format";
 const FORMAT: &[u8] = b"peer state";
 const VERSION_KEY: &str = "version";
-const VERSION: u32 = 1;
+/// The version of the file format, which includes the keys and values that the core stores.
+const VERSION: u32 = 2;
 
 /// Maximum number of requests per group commit. Bounds the latency of the first request.
 const MAX_GROUP_JOBS: usize = 4_096;
@@ -80,9 +81,20 @@ pub enum DiskError {
         /// The problem that was detected.
         reason: String,
     },
-    /// The file has a format version that this build cannot read. It was not modified.
+    /// The file was written in a newer format. It was not modified.
     #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
-    UnsupportedVersion {
+    NewerVersion {
+        /// The state file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u32,
+    },
+    /// The file was written in an older format, which cannot be converted. It was not modified.
+    #[error(
+        "{} has the older version {found}, but this build reads only version {VERSION}: run the peer release that wrote it, or start with a fresh data directory",
+        path.display()
+    )]
+    OlderVersion {
         /// The state file.
         path: PathBuf,
         /// The file's format version.
@@ -406,7 +418,8 @@ fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
     let version = value(VERSION_KEY)?.and_then(|v| v.try_into().ok()).map(u32::from_le_bytes);
     match version {
         Some(VERSION) => {}
-        Some(found) => return Err(DiskError::UnsupportedVersion { path: path.to_owned(), found }),
+        Some(found) if found < VERSION => return Err(DiskError::OlderVersion { path: path.to_owned(), found }),
+        Some(found) => return Err(DiskError::NewerVersion { path: path.to_owned(), found }),
         None => return Err(corrupt("the format version is missing".to_owned())),
     }
     let table = transaction.open_table(KV).map_err(|e| corrupt(e.to_string()))?;
@@ -565,19 +578,31 @@ mod tests {
 
     #[test]
     fn newer_version_is_rejected_unmodified_even_after_crash() {
+        assert_version_refused(
+            VERSION + 1,
+            |e| matches!(e, DiskError::NewerVersion { found, .. } if *found == VERSION + 1),
+        );
+    }
+
+    #[test]
+    fn older_version_is_rejected_unmodified_even_after_crash() {
+        assert_version_refused(1, |e| matches!(e, DiskError::OlderVersion { found: 1, .. }));
+    }
+
+    fn assert_version_refused(version: u32, is_expected: fn(&DiskError) -> bool) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         create(&path, &Contents::new()).unwrap();
         let database = open_file(&path).unwrap();
         let transaction = database.begin_write().unwrap();
-        transaction.open_table(META).unwrap().insert(VERSION_KEY, 2u32.to_le_bytes().as_slice()).unwrap();
+        transaction.open_table(META).unwrap().insert(VERSION_KEY, version.to_le_bytes().as_slice()).unwrap();
         transaction.commit().unwrap();
         // A copy of an open database looks like the file of a crashed process.
         let crashed = dir.path().join("crashed.redb");
         fs::copy(&path, &crashed).unwrap();
         drop(database);
         for path in [path, crashed] {
-            assert_refused_untouched(&path, |e| matches!(e, DiskError::UnsupportedVersion { found: 2, .. }));
+            assert_refused_untouched(&path, is_expected);
         }
     }
 
