@@ -17,7 +17,7 @@ use tokio::net::UnixListener;
 /// An HTTP request that the fake agent received.
 pub struct FakeRequest {
     pub method: String,
-    /// The path and query. Only the percent escapes that tests need are decoded.
+    /// The percent-decoded path and query.
     pub path: String,
     pub auth: Option<String>,
     pub body: Value,
@@ -141,9 +141,7 @@ pub fn json_lines_response(values: &[Value]) -> Value {
 }
 
 fn percent_decode(text: &str) -> String {
-    [("%7B", "{"), ("%7D", "}"), ("%22", "\""), ("%3A", ":"), ("%2C", ","), ("%2F", "/"), ("%40", "@")]
-        .iter()
-        .fold(text.to_owned(), |text, (code, plain)| text.replace(code, plain))
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 #[derive(Clone, Default)]

@@ -8,6 +8,7 @@ use crate::lab::http::{request, request_json, request_json_with_timeout};
 use crate::lab::wait::poll;
 use crate::lab::{Lab, image};
 use anyhow::{Context, Result, bail, ensure};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::mpsc;
@@ -321,10 +322,7 @@ fn node_number(node: &Value) -> Option<usize> {
 
 /// Percent-encodes `text` for a query string.
 fn percent_encode(text: &str) -> String {
-    let byte = |byte: u8| {
-        if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") }
-    };
-    text.bytes().map(byte).collect()
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
 #[cfg(test)]
