@@ -9,6 +9,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use peer_api_types::{CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings};
 use peer_core::io::{RequestError, WriteReceipt};
+use peer_model::node::ParseAvailabilityError;
 use serde::Serialize;
 
 /// The result of a handler.
@@ -41,10 +42,10 @@ impl ApiError {
     }
 
     /// Creates a 400 error about the field at the JSON path `field`.
-    pub fn invalid_field(field: &str, reason: impl AsRef<str>) -> Self {
+    pub fn invalid_field(field: &str, reason: impl ToString) -> Self {
         Self::with_body(
             StatusCode::BAD_REQUEST,
-            ErrorBody::for_field(ErrorCode::InvalidArgument, field, reason.as_ref()),
+            ErrorBody::for_field(ErrorCode::InvalidArgument, field, &reason.to_string()),
         )
     }
 
@@ -54,10 +55,10 @@ impl ApiError {
     }
 
     /// Creates a 501 error about the field at the JSON path `field`.
-    pub fn unsupported_field(field: &str, reason: impl AsRef<str>) -> Self {
+    pub fn unsupported_field(field: &str, reason: impl ToString) -> Self {
         Self::with_body(
             StatusCode::NOT_IMPLEMENTED,
-            ErrorBody::for_field(ErrorCode::Unsupported, field, reason.as_ref()),
+            ErrorBody::for_field(ErrorCode::Unsupported, field, &reason.to_string()),
         )
     }
 
@@ -110,6 +111,12 @@ fn docker_prefix(error: &RequestError) -> &'static str {
             _ => "rpc error: code = AlreadyExists desc = ",
         },
         _ => "",
+    }
+}
+
+impl From<ParseAvailabilityError> for ApiError {
+    fn from(error: ParseAvailabilityError) -> Self {
+        Self::invalid(error.to_string())
     }
 }
 

@@ -258,7 +258,7 @@ fn parse_params(
         listen = Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
     }
     let availability = match availability.filter(|text| !text.is_empty()) {
-        Some(text) => Some(text.to_ascii_lowercase().parse().map_err(ApiError::invalid)?),
+        Some(text) => Some(text.to_ascii_lowercase().parse()?),
         None => None,
     };
     Ok(BootstrapParams { join: None, listen, advertise, availability })

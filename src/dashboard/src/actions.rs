@@ -86,7 +86,7 @@ pub async fn perform(
             Request::UpdateService { id: service.id, version: Some(index), spec_json, auth: None }
         }
         Action::Availability { node, availability } => {
-            let availability: Availability = availability.parse().map_err(ApiError::invalid)?;
+            let availability: Availability = availability.parse()?;
             Request::UpdateNode { id: node, version: None, availability: Some(availability), labels: None }
         }
     };

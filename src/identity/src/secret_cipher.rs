@@ -111,8 +111,8 @@ fn expand_templates(plan: &mut ContainerPlan) {
         let found = raw.iter().find(|planned| planned.file.kind == kind && planned.file.target == target);
         match found.map(|planned| &planned.content) {
             Some(FileContent::Plain(bytes)) => as_utf8(bytes).map(str::to_owned),
-            Some(_) => Err(format!("{} {name} is not available", kind.as_str())),
-            None => Err(format!("the service has no {} with the target {name}", kind.as_str())),
+            Some(_) => Err(format!("{} {name} is not available", kind.as_str()).into()),
+            None => Err(format!("the service has no {} with the target {name}", kind.as_str()).into()),
         }
     };
     let variable = |name: &str| {
@@ -126,17 +126,17 @@ fn expand_templates(plan: &mut ContainerPlan) {
     };
     for planned in plan.files.iter_mut().filter(|planned| planned.is_template) {
         let FileContent::Plain(bytes) = &planned.content else { continue };
-        let expanded = as_utf8(bytes).and_then(|text| template::expand_content(text, &plan.context, &lookup));
+        let expanded = as_utf8(bytes).and_then(|text| Ok(template::expand_content(text, &plan.context, &lookup)?));
         planned.content = match expanded {
             Ok(text) => FileContent::Plain(text.into_bytes()),
-            Err(reason) => FileContent::TemplateError(reason),
+            Err(reason) => FileContent::TemplateError(reason.to_string()),
         };
         planned.is_template = false;
     }
 }
 
-fn as_utf8(bytes: &[u8]) -> Result<&str, String> {
-    std::str::from_utf8(bytes).map_err(|_| "the content is not valid UTF-8".to_owned())
+fn as_utf8(bytes: &[u8]) -> Result<&str, template::CustomError> {
+    std::str::from_utf8(bytes).map_err(|_| "the content is not valid UTF-8".into())
 }
 
 fn aad(id: ObjectId) -> Aad<[u8; 16]> {

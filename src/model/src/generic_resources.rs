@@ -31,6 +31,31 @@ pub type GenericResources = BTreeMap<String, u64>;
 /// Unit names of each resource kind that has named units.
 pub type ResourceNames = BTreeMap<String, Vec<String>>;
 
+/// The reason why a list of generic resources is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GenericResourceError {
+    /// This entry has no `=`.
+    #[error("{0:?}: expected KIND=NUMBER, for example gpu=2")]
+    MissingCount(String),
+    /// The count is not a non-negative integer.
+    #[error("{entry:?}: expected a whole number, for example {kind}=2")]
+    InvalidCount {
+        /// The whole entry.
+        entry: String,
+        /// The resource kind in the entry.
+        kind: String,
+    },
+    /// This kind is empty, too long or contains an invalid character.
+    #[error("{0:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, - _ or .")]
+    InvalidKind(String),
+    /// This kind appears twice.
+    #[error("{0} is given twice")]
+    DuplicateKind(String),
+    /// There are too many kinds.
+    #[error("more than the {MAX_KINDS} kinds allowed")]
+    TooManyKinds,
+}
+
 /// Parses `gpu=UUID1,gpu=UUID2`. Skips duplicate names and invalid entries.
 pub fn parse_names(text: &str) -> ResourceNames {
     let mut out = ResourceNames::new();
@@ -50,14 +75,16 @@ pub fn format_names(names: &ResourceNames) -> String {
 }
 
 /// Parses `gpu=2,ssd=3`. Fails if an entry is invalid or a kind appears twice.
-pub fn parse(text: &str) -> Result<GenericResources, String> {
+pub fn parse(text: &str) -> Result<GenericResources, GenericResourceError> {
     let mut out = GenericResources::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let (kind, count) =
-            entry.split_once('=').ok_or_else(|| format!("{entry:?}: expected KIND=NUMBER, for example gpu=2"))?;
+            entry.split_once('=').ok_or_else(|| GenericResourceError::MissingCount(entry.to_owned()))?;
         let count = count.trim().parse::<u64>().ok().filter(|count| i64::try_from(*count).is_ok());
-        let count =
-            count.ok_or_else(|| format!("{entry:?}: expected a whole number, for example {}=2", kind.trim()))?;
+        let count = count.ok_or_else(|| GenericResourceError::InvalidCount {
+            entry: entry.to_owned(),
+            kind: kind.trim().to_owned(),
+        })?;
         add(&mut out, kind.trim(), count)?;
     }
     Ok(out)
@@ -65,18 +92,16 @@ pub fn parse(text: &str) -> Result<GenericResources, String> {
 
 /// Adds `count` units of `kind`. A count of 0 adds nothing. Fails if the kind is invalid or already
 /// present, or if there are too many kinds.
-pub fn add(resources: &mut GenericResources, kind: &str, count: u64) -> Result<(), String> {
+pub fn add(resources: &mut GenericResources, kind: &str, count: u64) -> Result<(), GenericResourceError> {
     let is_valid_char = |c: char| c.is_alphanumeric() || "-_.".contains(c);
     if kind.is_empty() || kind.chars().count() > MAX_KIND_CHARS || !kind.chars().all(is_valid_char) {
-        return Err(format!(
-            "{kind:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, - _ or ."
-        ));
+        return Err(GenericResourceError::InvalidKind(kind.to_owned()));
     }
     if count > 0 && resources.insert(kind.to_owned(), count).is_some() {
-        return Err(format!("{kind} is given twice"));
+        return Err(GenericResourceError::DuplicateKind(kind.to_owned()));
     }
     if resources.len() > MAX_KINDS {
-        return Err(format!("more than the {MAX_KINDS} kinds allowed"));
+        return Err(GenericResourceError::TooManyKinds);
     }
     Ok(())
 }
@@ -110,7 +135,7 @@ mod tests {
             ("=1", "not a valid resource kind"),
             ("a b=1", "not a valid resource kind"),
         ] {
-            assert!(parse(bad).unwrap_err().contains(expected), "{bad}");
+            assert!(parse(bad).unwrap_err().to_string().contains(expected), "{bad}");
         }
         let names = parse_names("gpu=UUID2,ssd=a,gpu=UUID1,gpu=UUID2,odd,x=");
         assert_eq!(format_names(&names), "gpu=UUID2,gpu=UUID1,ssd=a");

@@ -101,14 +101,20 @@ impl Availability {
     }
 }
 
+/// The error for text that does not name an [`Availability`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid availability {0:?}: expected active, pause or drain")]
+pub struct ParseAvailabilityError(String);
+
 impl std::str::FromStr for Availability {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = ParseAvailabilityError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.to_ascii_lowercase().as_str() {
             "active" => Ok(Availability::Active),
             "pause" => Ok(Availability::Pause),
             "drain" => Ok(Availability::Drain),
-            _ => Err(format!("invalid availability {text:?}: expected active, pause or drain")),
+            _ => Err(ParseAvailabilityError(text.to_owned())),
         }
     }
 }

@@ -233,17 +233,48 @@ pub struct PlannedFile {
     pub is_template: bool,
 }
 
+/// The reason why the content of a [`PlannedFile`] is unavailable.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FileContentError {
+    /// The object was removed.
+    #[error("{} {name} was removed", .kind.as_str())]
+    Removed {
+        /// Whether the file is a secret or a config.
+        kind: ObjectKind,
+        /// The name of the secret or config.
+        name: String,
+    },
+    /// The content is a template that could not be expanded.
+    #[error("failed to expand the template in {} {name}: {reason}", .kind.as_str())]
+    Template {
+        /// Whether the file is a secret or a config.
+        kind: ObjectKind,
+        /// The name of the secret or config.
+        name: String,
+        /// The template engine's message.
+        reason: String,
+    },
+    /// The content is still encrypted.
+    #[error("{} {name} could not be decrypted on this node", .kind.as_str())]
+    Encrypted {
+        /// Whether the file is a secret or a config.
+        kind: ObjectKind,
+        /// The name of the secret or config.
+        name: String,
+    },
+}
+
 impl PlannedFile {
     /// Returns the file's plaintext, or an error that explains why it is unavailable.
-    pub fn bytes(&self) -> Result<&[u8], String> {
-        let (kind, name) = (self.file.kind.as_str(), &self.file.name);
+    pub fn bytes(&self) -> Result<&[u8], FileContentError> {
+        let (kind, name) = (self.file.kind, self.file.name.clone());
         match &self.content {
             FileContent::Plain(bytes) => Ok(bytes),
-            FileContent::Removed => Err(format!("{kind} {name} was removed")),
+            FileContent::Removed => Err(FileContentError::Removed { kind, name }),
             FileContent::TemplateError(reason) => {
-                Err(format!("failed to expand the template in {kind} {name}: {reason}"))
+                Err(FileContentError::Template { kind, name, reason: reason.clone() })
             }
-            FileContent::Encrypted(_) => Err(format!("{kind} {name} could not be decrypted on this node")),
+            FileContent::Encrypted(_) => Err(FileContentError::Encrypted { kind, name }),
         }
     }
 }

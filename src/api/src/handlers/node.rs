@@ -61,7 +61,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
         }
         NodeRole::Other(_) => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role.as_str()))),
     }
-    let availability: Availability = spec.availability.as_str().parse().map_err(ApiError::invalid)?;
+    let availability: Availability = spec.availability.as_str().parse()?;
     let accepted = api
         .backend
         .request(CoreRequest::UpdateNode {

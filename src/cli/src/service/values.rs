@@ -16,8 +16,8 @@ pub enum ValueError {
     Env,
     #[error("expected KIND=NUMBER, for example gpu=2")]
     NotOneResource,
-    #[error("{0}")]
-    GenericResource(String),
+    #[error(transparent)]
+    GenericResource(peer_model::generic_resources::GenericResourceError),
     #[error("expected HOST:IP")]
     HostWithoutAddress,
     #[error("expected HOST:IP, for example db:10.0.0.9")]
@@ -73,7 +73,7 @@ pub fn parse_revision(text: &str) -> Result<String, ValueError> {
 
 /// Validates `--gpus`, and returns "" for `none`. Surrounding double quotes are removed, because
 /// Docker requires them around a device list.
-pub fn parse_gpus(text: &str) -> Result<String, String> {
+pub fn parse_gpus(text: &str) -> Result<String, peer_model::spec::devices::HardwareError> {
     let text = text.trim_matches('"');
     if ["", "none"].contains(&text) {
         return Ok(String::new());
@@ -82,7 +82,7 @@ pub fn parse_gpus(text: &str) -> Result<String, String> {
 }
 
 /// Validates `--stop-after-disconnect`, and returns "" for `none`.
-pub fn parse_stop_after_disconnect(text: &str) -> Result<String, String> {
+pub fn parse_stop_after_disconnect(text: &str) -> Result<String, peer_model::spec::StopAfterDisconnectError> {
     if ["", "none"].contains(&text) {
         return Ok(String::new());
     }

@@ -14,10 +14,26 @@ use std::time::Duration;
 /// Service label that sets how long a task may run without contact with the leader.
 pub const STOP_AFTER_DISCONNECT_LABEL: &str = "peer.stop-after-disconnect";
 
+/// The reason why a value of [`STOP_AFTER_DISCONNECT_LABEL`] is invalid. It contains the value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StopAfterDisconnectError {
+    /// The value is not a duration.
+    #[error("{} is not a duration: expected a value such as 30s or 5m", quoted(.0))]
+    Malformed(String),
+    /// The duration is too short or too long.
+    #[error(
+        "{} is out of range: expected {}s to {}h",
+        quoted(.0),
+        MIN_STOP_AFTER_DISCONNECT.as_secs(),
+        MAX_STOP_AFTER_DISCONNECT.as_secs() / 3_600
+    )]
+    OutOfRange(String),
+}
+
 /// Parses a duration in whole hours, minutes and seconds, such as `30s`, `5m` or `1m30s`. Fails if
 /// it is malformed or outside the allowed range.
-pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("{} is not a duration: expected a value such as 30s or 5m", quoted(text));
+pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisconnectError> {
+    let invalid = || StopAfterDisconnectError::Malformed(text.to_owned());
     let (mut secs, mut number, mut last_unit) = (0u64, None::<u64>, u64::MAX);
     for c in text.chars() {
         if let Some(digit) = c.to_digit(10) {
@@ -40,7 +56,7 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, String> {
     }
     let (min, max) = (MIN_STOP_AFTER_DISCONNECT.as_secs(), MAX_STOP_AFTER_DISCONNECT.as_secs());
     if !(min..=max).contains(&secs) {
-        return Err(format!("{} is out of range: expected {min}s to {}h", quoted(text), max / 3_600));
+        return Err(StopAfterDisconnectError::OutOfRange(text.to_owned()));
     }
     Ok(Duration::from_secs(secs))
 }
@@ -49,7 +65,7 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, String> {
 /// run two tasks in one slot.
 pub(super) fn stop_after_disconnect(root: &JsonCursor<'_>, spec: &ServiceSpec) -> Result<Option<Duration>, SpecError> {
     let Some(text) = spec.labels.get(STOP_AFTER_DISCONNECT_LABEL) else { return Ok(None) };
-    let invalid = |reason| SpecError { field: format!("Labels.{STOP_AFTER_DISCONNECT_LABEL}"), reason };
+    let invalid = |error| SpecError::in_label(STOP_AFTER_DISCONNECT_LABEL, error);
     let timeout = parse_stop_after_disconnect(text).map_err(invalid)?;
     for (name, config) in [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)] {
         if config.order == Some(Order::StartFirst) {
@@ -71,10 +87,10 @@ mod tests {
         for invalid in
             ["", "30", "s", "30x", "5s1m", "1m1m", "-5s", "1.5m", "99999999999999999999s", "999999999999999999h"]
         {
-            assert!(secs(invalid).unwrap_err().contains("is not a duration"), "{invalid}");
+            assert!(secs(invalid).unwrap_err().to_string().contains("is not a duration"), "{invalid}");
         }
         for out_of_range in ["9s", "1h1s", "0s"] {
-            assert!(secs(out_of_range).unwrap_err().contains("expected 10s to 1h"), "{out_of_range}");
+            assert!(secs(out_of_range).unwrap_err().to_string().contains("expected 10s to 1h"), "{out_of_range}");
         }
     }
 }

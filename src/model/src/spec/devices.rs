@@ -59,14 +59,49 @@ pub enum Gpus {
     Named(Vec<String>),
 }
 
+/// The reason why the value of a hardware label is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HardwareError {
+    /// The list has this many devices, which is too many.
+    #[error("{0} devices, more than the {MAX_DEVICES} allowed")]
+    TooManyDevices(usize),
+    /// Two devices are mapped to this path in the container.
+    #[error("two devices are mapped to {0} in the container")]
+    DuplicateTarget(String),
+    /// This device mapping has too many parts.
+    #[error(
+        "device {}: expected HOST[:CONTAINER[:PERMISSIONS]], for example /dev/ttyUSB0:/dev/modem:rw",
+        quoted(.0)
+    )]
+    DeviceSyntax(String),
+    /// This device mapping has invalid permissions.
+    #[error("device {}: the permissions must be a combination of r, w and m, for example rw", quoted(.0))]
+    DevicePermissions(String),
+    /// This device mapping has an invalid path.
+    #[error("device {}: expected absolute paths, for example /dev/ttyUSB0:/dev/modem", quoted(.0))]
+    DevicePath(String),
+    /// This text is not a GPU request.
+    #[error("GPUs {}: expected all, a number, or device=ID[,ID...]", quoted(.0))]
+    Gpus(String),
+    /// This text is not a boolean.
+    #[error("{}: expected true or false", quoted(.0))]
+    Boolean(String),
+    /// This text is not a size.
+    #[error(
+        "{} is not a size: expected a whole number with an optional suffix b, k, m or g, for example 256m",
+        quoted(.0)
+    )]
+    Size(String),
+}
+
 impl HardwareAccess {
     /// Parses the settings from a service's labels.
     pub(super) fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
-        fn parse_label<T: std::str::FromStr<Err = String>>(
+        fn parse_label<T: std::str::FromStr<Err = HardwareError>>(
             labels: &BTreeMap<String, String>,
             key: &str,
         ) -> Result<Option<T>, SpecError> {
-            let invalid = |reason| SpecError { field: format!("Labels.{key}"), reason };
+            let invalid = |error| SpecError::in_label(key, error);
             labels.get(key).map(|text| text.parse::<T>()).transpose().map_err(invalid)
         }
         Ok(Self {
@@ -82,17 +117,17 @@ impl HardwareAccess {
 struct DeviceList(Vec<Device>);
 
 impl std::str::FromStr for DeviceList {
-    type Err = String;
+    type Err = HardwareError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         let devices = entries.map(str::parse).collect::<Result<Vec<Device>, _>>()?;
         if devices.len() > MAX_DEVICES {
-            return Err(format!("{} devices, more than the {MAX_DEVICES} allowed", devices.len()));
+            return Err(HardwareError::TooManyDevices(devices.len()));
         }
         for (n, device) in devices.iter().enumerate() {
             if devices.iter().take(n).any(|other| other.container == device.container) {
-                return Err(format!("two devices are mapped to {} in the container", device.container));
+                return Err(HardwareError::DuplicateTarget(device.container.clone()));
             }
         }
         Ok(Self(devices))
@@ -100,26 +135,25 @@ impl std::str::FromStr for DeviceList {
 }
 
 impl std::str::FromStr for Device {
-    type Err = String;
+    type Err = HardwareError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_mode = |mode: &str| {
             (1..=3).contains(&mode.len())
                 && mode.chars().all(|c| "rwm".contains(c))
                 && mode.chars().enumerate().all(|(n, c)| !mode.chars().take(n).any(|before| before == c))
         };
-        let invalid = |reason: &str| Err(format!("device {}: {reason}", quoted(text)));
         let parts: Vec<&str> = text.split(':').collect();
         let (host, container, permissions) = match parts.as_slice() {
             [host] => (*host, *host, "rwm"),
             [host, mode] if is_mode(mode) => (*host, *host, *mode),
             [host, container] => (*host, *container, "rwm"),
             [host, container, mode] if is_mode(mode) => (*host, *container, *mode),
-            [_, _, _] => return invalid("the permissions must be a combination of r, w and m, for example rw"),
-            _ => return invalid("expected HOST[:CONTAINER[:PERMISSIONS]], for example /dev/ttyUSB0:/dev/modem:rw"),
+            [_, _, _] => return Err(HardwareError::DevicePermissions(text.to_owned())),
+            _ => return Err(HardwareError::DeviceSyntax(text.to_owned())),
         };
         if !host.starts_with('/') || !container.starts_with('/') || text.contains(',') {
-            return invalid("expected absolute paths, for example /dev/ttyUSB0:/dev/modem");
+            return Err(HardwareError::DevicePath(text.to_owned()));
         }
         Ok(Self { host: host.to_owned(), container: container.to_owned(), permissions: permissions.to_owned() })
     }
@@ -137,10 +171,10 @@ impl fmt::Display for Device {
 }
 
 impl std::str::FromStr for Gpus {
-    type Err = String;
+    type Err = HardwareError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("GPUs {}: expected all, a number, or device=ID[,ID...]", quoted(text));
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let invalid = || HardwareError::Gpus(text.to_owned());
         if text == "all" {
             return Ok(Self::All);
         }
@@ -156,13 +190,13 @@ impl std::str::FromStr for Gpus {
 struct BoolLabel(bool);
 
 impl std::str::FromStr for BoolLabel {
-    type Err = String;
+    type Err = HardwareError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "true" => Ok(Self(true)),
             "false" => Ok(Self(false)),
-            _ => Err(format!("{}: expected true or false", quoted(text))),
+            _ => Err(HardwareError::Boolean(text.to_owned())),
         }
     }
 }
@@ -170,15 +204,10 @@ impl std::str::FromStr for BoolLabel {
 struct ByteSize(u64);
 
 impl std::str::FromStr for ByteSize {
-    type Err = String;
+    type Err = HardwareError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || {
-            format!(
-                "{} is not a size: expected a whole number with an optional suffix b, k, m or g, for example 256m",
-                quoted(text)
-            )
-        };
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let invalid = || HardwareError::Size(text.to_owned());
         let (number, shift) = match text.to_ascii_lowercase().chars().last() {
             Some('b') => (&text[..text.len() - 1], 0),
             Some('k') => (&text[..text.len() - 1], 10),

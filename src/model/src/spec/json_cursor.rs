@@ -57,9 +57,9 @@ impl<'j> JsonCursor<'j> {
     }
 
     /// Returns an error for this field.
-    pub fn error(&self, reason: impl Into<String>) -> SpecError {
+    pub fn error(&self, reason: impl ToString) -> SpecError {
         let field = if self.path.is_empty() { "ServiceSpec".to_owned() } else { self.path.clone() };
-        SpecError { field, reason: reason.into() }
+        SpecError { field, reason: reason.to_string() }
     }
 
     fn type_error(&self, expected: &str) -> SpecError {

@@ -15,15 +15,15 @@ mod placement;
 mod port_options;
 mod references;
 pub mod template;
-pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, parse_stop_after_disconnect};
+pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect};
 pub use defaults::{
     DEFAULT_MONITOR, DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, default_restart_policy, default_update_config,
 };
 pub use devices::HardwareAccess;
 pub use edit::{is_unnamed, with_image, with_name, with_replaced_file_refs, with_replicas};
 pub use parse::{SpecError, parse, parse_with_warnings};
-pub use placement::is_in_network;
-pub use port_options::{AppProtocol, PortOptions, ProxyProtocol};
+pub use placement::{PlacementError, is_in_network};
+pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use references::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, target_path};
 
 use crate::generic_resources::GenericResources;

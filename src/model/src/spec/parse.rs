@@ -30,6 +30,13 @@ pub struct SpecError {
     pub reason: String,
 }
 
+impl SpecError {
+    /// Returns an error about the service label `key`.
+    pub(super) fn in_label(key: &str, reason: impl ToString) -> Self {
+        Self { field: format!("Labels.{key}"), reason: reason.to_string() }
+    }
+}
+
 /// Maximum length of a service name, which must fit in one DNS label.
 const MAX_NAME_CHARS: usize = 63;
 // Swarm's minimum values for limits and reservations.
@@ -77,11 +84,10 @@ fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<S
         check_host_network_ports(&root.field("EndpointSpec")?, &spec.ports)?;
     }
     for (key, value) in &spec.labels {
-        let field = || format!("Labels.{key}");
-        match PortOptions::check_label(key, value, &spec.ports) {
-            Ok(None) => {}
-            Ok(Some(warning)) => warnings.push(Warning::for_field(WarningCode::NoEffect, &field(), &warning)),
-            Err(reason) => return Err(SpecError { field: field(), reason }),
+        if let Some(reason) =
+            PortOptions::check_label(key, value, &spec.ports).map_err(|error| SpecError::in_label(key, error))?
+        {
+            warnings.push(Warning::for_field(WarningCode::NoEffect, &format!("Labels.{key}"), reason));
         }
     }
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) && spec.task.placement.max_replicas > 0 {

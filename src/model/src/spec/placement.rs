@@ -9,11 +9,61 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+/// The reason why a constraint or a spread preference is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PlacementError {
+    /// This constraint has no operator.
+    #[error("constraint {} has no operator: expected == or !=", quoted(.0))]
+    MissingOperator(String),
+    /// This constraint has no value.
+    #[error("constraint {}: nothing to compare with", quoted(.0))]
+    MissingValue(String),
+    /// The value contains a character that is not allowed.
+    #[error(
+        "constraint {}: {} is not a valid value: it must not contain = or control characters",
+        quoted(.constraint),
+        quoted(.value)
+    )]
+    InvalidValue {
+        /// The whole constraint.
+        constraint: String,
+        /// The value after the operator.
+        value: String,
+    },
+    /// The value for `node.ip` is invalid.
+    #[error(
+        "constraint {}: {} is neither an IP address nor a network such as 10.0.0.0/8",
+        quoted(.constraint),
+        quoted(.value)
+    )]
+    InvalidNetwork {
+        /// The whole constraint.
+        constraint: String,
+        /// The value after the operator.
+        value: String,
+    },
+    /// The value for `node.role` is invalid.
+    #[error("constraint {}: unknown role {}: expected manager or worker", quoted(.constraint), quoted(.value))]
+    UnknownRole {
+        /// The whole constraint.
+        constraint: String,
+        /// The value after the operator.
+        value: String,
+    },
+    /// This attribute does not exist.
+    #[error(
+        "unknown node attribute {}: expected {}, {NODE_LABEL_PREFIX}KEY or {ENGINE_LABEL_PREFIX}KEY",
+        quoted(.0),
+        ATTRIBUTES.map(|(name, _)| name).join(", ")
+    )]
+    UnknownAttribute(String),
+}
+
 /// Parses `TaskTemplate.Placement`.
 pub(super) fn parse_placement(field: &JsonCursor<'_>) -> Result<Placement, SpecError> {
     let mut out = Placement { max_replicas: field.field("MaxReplicas")?.count(u64::MAX)?, ..Placement::default() };
     for item in field.field("Constraints")?.items()? {
-        out.constraints.push(item.text()?.parse().map_err(|reason: String| item.error(reason))?);
+        out.constraints.push(item.text()?.parse().map_err(|reason: PlacementError| item.error(reason))?);
     }
     for item in field.field("Preferences")?.items()? {
         let spread = item.field("Spread")?;
@@ -23,7 +73,7 @@ pub(super) fn parse_placement(field: &JsonCursor<'_>) -> Result<Placement, SpecE
                 descriptor.error("missing: expected a node attribute to spread over, for example node.labels.zone")
             );
         }
-        out.spread.push(descriptor.text()?.parse().map_err(|reason: String| descriptor.error(reason))?);
+        out.spread.push(descriptor.text()?.parse().map_err(|reason: PlacementError| descriptor.error(reason))?);
     }
     for item in field.field("Platforms")?.items()? {
         out.platforms.push((item.field("OS")?.text()?.to_owned(), item.field("Architecture")?.text()?.to_owned()));
@@ -32,36 +82,35 @@ pub(super) fn parse_placement(field: &JsonCursor<'_>) -> Result<Placement, SpecE
 }
 
 impl FromStr for Constraint {
-    type Err = String;
+    type Err = PlacementError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let operator = [("==", true), ("!=", false)]
             .into_iter()
             .filter_map(|(sign, equal)| Some((text.find(sign)?, equal)))
             .min_by_key(|(offset, _)| *offset);
         let Some((offset, equal)) = operator else {
-            return Err(format!("constraint {} has no operator: expected == or !=", quoted(text)));
+            return Err(PlacementError::MissingOperator(text.to_owned()));
         };
         let attribute = text[..offset].trim().parse()?;
         let value = text[offset + 2..].trim();
-        check_value(&attribute, value).map_err(|reason| format!("constraint {}: {reason}", quoted(text)))?;
+        check_value(text, &attribute, value)?;
         Ok(Constraint { attribute, equal, value: value.to_owned() })
     }
 }
 
-fn check_value(attribute: &NodeAttribute, value: &str) -> Result<(), String> {
-    if value.is_empty() {
-        return Err("nothing to compare with".to_owned());
-    }
-    if value.contains('=') || value.chars().any(char::is_control) {
-        return Err(format!("{} is not a valid value: it must not contain = or control characters", quoted(value)));
-    }
+fn check_value(constraint: &str, attribute: &NodeAttribute, value: &str) -> Result<(), PlacementError> {
+    let (constraint, value) = (constraint.to_owned(), value.to_owned());
     match attribute {
-        NodeAttribute::Ip if parse_network(value).is_none() => {
-            Err(format!("{} is neither an IP address nor a network such as 10.0.0.0/8", quoted(value)))
+        _ if value.is_empty() => Err(PlacementError::MissingValue(constraint)),
+        _ if value.contains(|c: char| c == '=' || c.is_control()) => {
+            Err(PlacementError::InvalidValue { constraint, value })
+        }
+        NodeAttribute::Ip if parse_network(&value).is_none() => {
+            Err(PlacementError::InvalidNetwork { constraint, value })
         }
         NodeAttribute::Role if !["manager", "worker"].iter().any(|role| value.eq_ignore_ascii_case(role)) => {
-            Err(format!("unknown role {}: expected manager or worker", quoted(value)))
+            Err(PlacementError::UnknownRole { constraint, value })
         }
         _ => Ok(()),
     }
@@ -108,10 +157,10 @@ const NODE_LABEL_PREFIX: &str = "node.labels.";
 const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 
 impl FromStr for NodeAttribute {
-    type Err = String;
+    type Err = PlacementError;
 
     /// Parses an attribute. Attribute names ignore case. Label keys are case-sensitive.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         if let Some((_, attribute)) = ATTRIBUTES.iter().find(|(name, _)| text.eq_ignore_ascii_case(name)) {
             return Ok(attribute.clone());
         }
@@ -125,12 +174,7 @@ impl FromStr for NodeAttribute {
         if let Some(key) = key_after(ENGINE_LABEL_PREFIX) {
             return Ok(NodeAttribute::EngineLabel(key));
         }
-        let known: Vec<&str> = ATTRIBUTES.iter().map(|(name, _)| *name).collect();
-        Err(format!(
-            "unknown node attribute {}: expected {}, {NODE_LABEL_PREFIX}KEY or {ENGINE_LABEL_PREFIX}KEY",
-            quoted(text),
-            known.join(", ")
-        ))
+        Err(PlacementError::UnknownAttribute(text.to_owned()))
     }
 }
 
@@ -193,7 +237,7 @@ mod tests {
             ("node.labels.a==b==c", "is not a valid value"),
             ("é==x", "unknown node attribute"),
         ] {
-            let error = text.parse::<Constraint>().unwrap_err();
+            let error = text.parse::<Constraint>().unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

@@ -54,22 +54,64 @@ pub enum ProxyProtocol {
     V2,
 }
 
+/// The reason why port options, or the label that holds them, are invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PortOptionsError {
+    /// The text has this many bytes, which is too many.
+    #[error("{0} bytes, more than the {MAX_TEXT_BYTES} allowed")]
+    TooLong(usize),
+    /// This option has no `=`.
+    #[error("{0:?}: expected key=value")]
+    MissingValue(String),
+    /// This option appears twice.
+    #[error("{0} is given twice")]
+    DuplicateOption(String),
+    /// This option does not exist.
+    #[error("unknown option {0:?}: expected protocol, sticky, prefer or proxy-protocol")]
+    UnknownOption(String),
+    /// An option has an invalid value.
+    #[error("invalid {key} {value:?}: expected {expected}")]
+    InvalidValue {
+        /// The option.
+        key: String,
+        /// The invalid value.
+        value: String,
+        /// The valid values.
+        expected: &'static str,
+    },
+    /// The PROXY protocol is combined with HTTP balancing.
+    #[error(
+        "proxy-protocol can't be used with an HTTP port, because clients share its connections to replicas: use the X-Forwarded-For header instead"
+    )]
+    ProxyProtocolWithHttp,
+    /// The label's key does not end with a port number.
+    #[error(
+        "expected {LABEL_PREFIX}80 for the published port 80, or {LABEL_PREFIX}{TARGET_PREFIX}80 for ports with that target"
+    )]
+    InvalidLabelKey,
+    /// An option that requires TCP is set on another kind of port.
+    #[error("protocol and proxy-protocol are for TCP ports, and this one is not")]
+    RequiresTcp,
+}
+
 impl PortOptions {
     /// Parses comma-separated `key=value` pairs. Fails on unknown, repeated or conflicting options.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, PortOptionsError> {
         if text.len() > MAX_TEXT_BYTES {
-            return Err(format!("{} bytes, more than the {MAX_TEXT_BYTES} allowed", text.len()));
+            return Err(PortOptionsError::TooLong(text.len()));
         }
         let mut options = Self::default();
         let mut seen = Vec::new();
         for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair.split_once('=').ok_or_else(|| format!("{pair:?}: expected key=value"))?;
+            let (key, value) = pair.split_once('=').ok_or_else(|| PortOptionsError::MissingValue(pair.to_owned()))?;
             let (key, value) = (key.trim(), value.trim());
             if seen.contains(&key) {
-                return Err(format!("{key} is given twice"));
+                return Err(PortOptionsError::DuplicateOption(key.to_owned()));
             }
             seen.push(key);
-            let invalid = |expected: &str| Err(format!("invalid {key} {value:?}: expected {expected}"));
+            let invalid = |expected| {
+                Err(PortOptionsError::InvalidValue { key: key.to_owned(), value: value.to_owned(), expected })
+            };
             match (key, value) {
                 ("protocol", "tcp") => options.protocol = AppProtocol::Tcp,
                 ("protocol", "http") => options.protocol = AppProtocol::Http,
@@ -85,14 +127,11 @@ impl PortOptions {
                 ("proxy-protocol", "v2") => options.proxy_protocol = Some(ProxyProtocol::V2),
                 ("proxy-protocol", "none") => options.proxy_protocol = None,
                 ("proxy-protocol", _) => return invalid("v1, v2 or none"),
-                _ => {
-                    return Err(format!("unknown option {key:?}: expected protocol, sticky, prefer or proxy-protocol"));
-                }
+                _ => return Err(PortOptionsError::UnknownOption(key.to_owned())),
             }
         }
         if options.is_http() && options.proxy_protocol.is_some() {
-            return Err("proxy-protocol can't be used with an HTTP port, because clients share its connections to replicas: use the X-Forwarded-For header instead"
-                .to_owned());
+            return Err(PortOptionsError::ProxyProtocolWithHttp);
         }
         Ok(options)
     }
@@ -124,7 +163,11 @@ impl PortOptions {
 
     /// Validates one service label against the published ports. Returns an error if it is an
     /// invalid port label, and a warning if it has no effect.
-    pub(super) fn check_label(key: &str, value: &str, ports: &[PublishedPort]) -> Result<Option<String>, String> {
+    pub(super) fn check_label(
+        key: &str,
+        value: &str,
+        ports: &[PublishedPort],
+    ) -> Result<Option<&'static str>, PortOptionsError> {
         let Some(name) = key.strip_prefix(LABEL_PREFIX) else { return Ok(None) };
         let (number, by_target) = match name.strip_prefix(TARGET_PREFIX) {
             Some(number) => (number, true),
@@ -132,19 +175,21 @@ impl PortOptions {
         };
         // Require the canonical spelling of the number, so that two labels cannot name the same
         // port.
-        let number = number.parse::<u16>().ok().filter(|n| *n > 0 && n.to_string() == number).ok_or_else(|| {
-            format!("expected {LABEL_PREFIX}80 for the published port 80, or {LABEL_PREFIX}{TARGET_PREFIX}80 for ports with that target")
-        })?;
+        let number = number
+            .parse::<u16>()
+            .ok()
+            .filter(|n| *n > 0 && n.to_string() == number)
+            .ok_or(PortOptionsError::InvalidLabelKey)?;
         let options = Self::parse(value)?;
         let matches_label = |p: &&PublishedPort| if by_target { p.target == number } else { p.published == number };
         let routed: Vec<&PublishedPort> =
             ports.iter().filter(matches_label).filter(|p| p.mode == PublishMode::Ingress).collect();
         if routed.is_empty() {
-            return Ok(Some("has no effect: no such port is published in ingress mode".to_owned()));
+            return Ok(Some("has no effect: no such port is published in ingress mode"));
         }
         let needs_tcp = options.is_http() || options.proxy_protocol.is_some();
         if needs_tcp && routed.iter().all(|p| p.protocol != super::Protocol::Tcp) {
-            return Err("protocol and proxy-protocol are for TCP ports, and this one is not".to_owned());
+            return Err(PortOptionsError::RequiresTcp);
         }
         Ok(None)
     }
@@ -190,7 +235,7 @@ mod tests {
             ("protocol=http,proxy-protocol=v1", "X-Forwarded-For"),
             (&"x".repeat(257), "more than the 256"),
         ] {
-            let error = PortOptions::parse(text).unwrap_err();
+            let error = PortOptions::parse(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }
@@ -217,11 +262,11 @@ mod tests {
         assert_eq!(check("peer.port.80", "protocol=http"), Ok(None));
         assert_eq!(check("peer.port.target.8080", "protocol=http"), Ok(None));
         assert!(check("peer.port.81", "protocol=http").unwrap().unwrap().contains("no effect"));
-        assert!(check("peer.port.53", "protocol=http").unwrap_err().contains("TCP"));
+        assert!(check("peer.port.53", "protocol=http").unwrap_err().to_string().contains("TCP"));
         assert_eq!(check("peer.port.53", "sticky=source"), Ok(None));
         for key in ["peer.port.", "peer.port.http", "peer.port.080", "peer.port.0", "peer.port.70000", "peer.port.+80"]
         {
-            assert!(check(key, "prefer=local").unwrap_err().contains("expected peer.port.80"), "{key}");
+            assert!(check(key, "prefer=local").unwrap_err().to_string().contains("expected peer.port.80"), "{key}");
         }
     }
 

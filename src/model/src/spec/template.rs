@@ -10,7 +10,8 @@
 use super::json_cursor::quoted;
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::task::Slot;
-use go_template::{CustomError, RenderContext, Template};
+pub use go_template::CustomError;
+use go_template::{ParseError, RenderContext, RenderError, Template};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -60,22 +61,40 @@ const SPEC_FUNCTIONS: &[&str] = &["join"];
 /// file of the same task by its target. `env` reads an environment variable.
 const CONTENT_FUNCTIONS: &[&str] = &["join", "secret", "config", "env"];
 
+/// The reason why a template is invalid or could not be expanded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TemplateError {
+    /// The syntax is invalid.
+    #[error(transparent)]
+    Parse(#[from] ParseError),
+    /// The template uses this field, which does not exist.
+    #[error(
+        "unknown template {}: expected {} or index .Service.Labels \"key\"",
+        quoted(&["{{", .0, "}}"].concat()),
+        STRING_FIELDS.join(", ")
+    )]
+    UnknownField(String),
+    /// The evaluation failed.
+    #[error(transparent)]
+    Render(#[from] RenderError),
+}
+
 /// Implements `secret`, `config` and `env` for one task. It receives the function name and its
 /// argument.
-pub type Lookup<'l> = &'l dyn Fn(&str, &str) -> Result<String, String>;
+pub type Lookup<'l> = &'l dyn Fn(&str, &str) -> Result<String, CustomError>;
 
 /// Expands the templates in a spec field.
-pub fn expand(text: &str, context: &TemplateContext) -> Result<String, String> {
+pub fn expand(text: &str, context: &TemplateContext) -> Result<String, TemplateError> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
     parse_and_check_fields(text, SPEC_FUNCTIONS)?
         .render(&RenderContext { root: &context.to_json(), missing_text: "", strict: false, call: &call_spec_function })
-        .map_err(|error| error.to_string())
+        .map_err(TemplateError::Render)
 }
 
 /// Checks that [`expand`] can expand `text`. The result is the same for every task.
-pub fn check(text: &str) -> Result<(), String> {
+pub fn check(text: &str) -> Result<(), TemplateError> {
     if !text.contains("{{") {
         return Ok(());
     }
@@ -86,33 +105,29 @@ pub fn check(text: &str) -> Result<(), String> {
             strict: false,
             call: &call_spec_function,
         })
-        .map_err(|error| error.to_string())
+        .map_err(TemplateError::Render)
 }
 
 /// Expands the templates in the content of a secret or config.
-pub fn expand_content(text: &str, context: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
+pub fn expand_content(text: &str, context: &TemplateContext, lookup: Lookup<'_>) -> Result<String, TemplateError> {
     let call = |name: &str, args: &[Value]| call_function(name, args, lookup);
     parse_and_check_fields(text, CONTENT_FUNCTIONS)?
         .render(&RenderContext { root: &context.to_json(), missing_text: "", strict: false, call: &call })
-        .map_err(|error| error.to_string())
+        .map_err(TemplateError::Render)
 }
 
 /// Checks that [`expand_content`] can expand `text`, assuming that all lookups succeed.
-pub fn check_content(text: &str) -> Result<(), String> {
+pub fn check_content(text: &str) -> Result<(), TemplateError> {
     let call = |name: &str, args: &[Value]| call_function(name, args, &|_, _| Ok("sample".to_owned()));
     parse_and_check_fields(text, CONTENT_FUNCTIONS)?
         .check_all_branches(&RenderContext { root: &sample_data(), missing_text: "", strict: false, call: &call })
-        .map_err(|error| error.to_string())
+        .map_err(TemplateError::Render)
 }
 
-fn parse_and_check_fields(text: &str, functions: &[&str]) -> Result<Template, String> {
-    let template = Template::parse(text, functions).map_err(|error| error.to_string())?;
+fn parse_and_check_fields(text: &str, functions: &[&str]) -> Result<Template, TemplateError> {
+    let template = Template::parse(text, functions)?;
     match template.unknown_field(&is_known_field) {
-        Some(field) => Err(format!(
-            "unknown template {}: expected {} or index .Service.Labels \"key\"",
-            quoted(&format!("{{{{{field}}}}}")),
-            STRING_FIELDS.join(", ")
-        )),
+        Some(field) => Err(TemplateError::UnknownField(field)),
         None => Ok(template),
     }
 }
@@ -138,9 +153,7 @@ fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Resul
             )
         }
         ("join", _) => Some(Err("expected strings, for example: join \",\" .A .B".into())),
-        ("secret" | "config" | "env", [Value::String(argument)]) => {
-            Some(lookup(name, argument).map(Value::String).map_err(CustomError::from))
-        }
+        ("secret" | "config" | "env", [Value::String(argument)]) => Some(lookup(name, argument).map(Value::String)),
         ("secret" | "config" | "env", _) => Some(Err(format!("expected one name: {name} \"name\"").into())),
         _ => None,
     }
@@ -250,7 +263,7 @@ mod tests {
         ] {
             assert!(check(text).is_err(), "{text}");
         }
-        let error = check("{{.Task.Foo}}").unwrap_err();
+        let error = check("{{.Task.Foo}}").unwrap_err().to_string();
         assert!(error.starts_with(r#"unknown template "{{.Task.Foo}}": expected .Service.ID, "#), "{error}");
     }
 
@@ -259,7 +272,7 @@ mod tests {
         let lookup = |kind: &str, name: &str| match (kind, name) {
             ("secret", "token") => Ok("hush".to_owned()),
             ("env", name) => Ok(name.to_lowercase()),
-            _ => Err(format!("the task has no {kind} {name}")),
+            _ => Err(format!("the task has no {kind} {name}").into()),
         };
         let text = r#"{{.Service.Name}}: {{secret "token"}} {{env "LEVEL"}}"#;
         assert_eq!(check_content(text), Ok(()));
@@ -267,11 +280,11 @@ mod tests {
         let missing = r#"{{config "nginx.conf"}}"#;
         assert_eq!(check_content(missing), Ok(()));
         assert_eq!(
-            expand_content(missing, &context(), &lookup).unwrap_err(),
+            expand_content(missing, &context(), &lookup).unwrap_err().to_string(),
             "config: the task has no config nginx.conf"
         );
         assert!(check_content("{{secret}}").is_err());
-        assert!(check_content("{{.Service.Nmae}}").unwrap_err().contains("unknown template"));
+        assert!(check_content("{{.Service.Nmae}}").unwrap_err().to_string().contains("unknown template"));
     }
 
     proptest::proptest! {
