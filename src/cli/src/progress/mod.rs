@@ -19,6 +19,7 @@ use super::units;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
 use display::{OVERALL_LINE, ProgressDisplay};
 use peer_api_types::{Node, Revision, Service, Task, UpdateState, UpdateStatus};
+use peer_model::spec::DEFAULT_MONITOR;
 use peer_model::units::Nanos;
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,6 @@ const RECOVERY_LINE: &str = "to recover";
 /// A rollback that has not converged after this many polls (about 30 s) counts as stalled, even if
 /// no task reports an error.
 const STALLED_ROLLBACK_POLLS: usize = 200;
-const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
 /// A service to wait for, and how to wait for it.
 pub struct WaitTarget<'a> {

@@ -7,6 +7,7 @@ use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::outbox::Outbox;
 use peer_model::ids::{ClusterId, ObjectId, ServiceId};
+use peer_model::image::ImageRef;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::RolloutState;
@@ -290,10 +291,7 @@ fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<Warning>), RequestError> {
 /// Rejects an image whose repository name contains uppercase letters. No engine can pull it, and
 /// the error would otherwise appear only when a task starts.
 pub fn check_image(image: &str) -> Result<(), RequestError> {
-    let name = image.split('@').next().unwrap_or_default();
-    let is_host = |host: &str| host == "localhost" || host.contains(['.', ':']);
-    let path = name.split_once('/').filter(|(host, _)| is_host(host)).map_or(name, |(_, path)| path);
-    let repository = path.rsplit_once(':').map_or(path, |(repository, _)| repository);
+    let repository = ImageRef::parse(image).repository();
     if repository.chars().any(char::is_uppercase) {
         let reason = format!("invalid reference format: repository name ({repository}) must be lowercase");
         return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Image", reason));
