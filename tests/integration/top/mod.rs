@@ -118,7 +118,7 @@ fn fake_response(path: &str) -> Value {
             "Spec": {"Role": "manager", "Availability": if n == 2 { "drain" } else { "active" }, "Labels": {}},
             "Description": {"Hostname": format!("node{n}"), "Engine": {"EngineVersion": "28.0.1"}},
             "Status": {"State": state, "Addr": format!("10.0.0.{n}"),
-                "Message": if state == "down" { "down: not responding" } else { "" }},
+                "Message": if state == "down" { "down: doesn't answer" } else { "" }},
             "ManagerStatus": {"Leader": leader, "Reachability": "reachable", "Addr": format!("10.0.0.{n}:7373")},
             "PeerStatus": {"Liveness": if state == "down" { "down" } else { "alive" }, "Voter": true, "Self": n == 1},
         })
