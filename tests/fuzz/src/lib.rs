@@ -10,7 +10,7 @@ use peer_model::limits::NODE_PORT_RANGE;
 use peer_model::node::Availability;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::{MemberEntry, MemberState};
-use peer_routing::{Reach, RouteTable};
+use peer_routing::{BackendAddress, RouteTable};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,15 +47,15 @@ pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
     Boot {
         cluster: ClusterId::from_u128(7),
         node: id(number),
-        boot: 42 + number,
+        boot_id: 42 + number,
         hostname: format!("n{number}"),
         addr: addr(number),
         agent_version: "0".to_owned(),
         timing: Timing::default(),
-        delivers: true,
+        node_ports_enabled: true,
         durable: disk,
-        keep: Arc::new,
-        first,
+        alloc_record: Arc::new,
+        first_boot: first,
     }
 }
 
@@ -153,9 +153,11 @@ impl Node {
 /// The node has no engine and so no containers. Therefore no route may have a local destination. A
 /// remote backend may be reached only through its agent or through a port in the node port range.
 pub fn check_routes(table: &RouteTable) {
-    assert!(table.local.is_empty() && table.node_ports.is_empty(), "{table:?}");
+    assert!(table.local_targets.is_empty() && table.node_ports.is_empty(), "{table:?}");
     for backend in table.ports.values().flat_map(|backends| backends.iter()) {
-        let Reach::Remote { node_port, .. } = backend.reach else { panic!("unexpected local backend: {backend:?}") };
+        let BackendAddress::Remote { node_port, .. } = backend.address else {
+            panic!("unexpected local backend: {backend:?}")
+        };
         assert!(node_port.is_none_or(|port| NODE_PORT_RANGE.contains(&port)), "{backend:?}");
     }
 }
