@@ -30,7 +30,7 @@ fn standby_config(dir: &Path, number: usize) -> AgentConfig {
 impl Node {
     async fn start(config: AgentConfig) -> Self {
         let stop = CancellationToken::new();
-        let task = tokio::spawn(peer_agent::run(config.clone(), stop.clone().cancelled_owned()));
+        let task = tokio::spawn(peer_agent::run(config.clone(), Box::pin(stop.clone().cancelled_owned())));
         let mut node = Self { config, stop, task };
         wait_until("the agent responds", async || {
             assert!(!node.task.is_finished(), "the agent exited: {:?}", (&mut node.task).await);

@@ -7,6 +7,7 @@
 use super::options::check_address_family;
 use super::{Agent, AgentConfig, EngineChoice, ExitReason, JoinTarget};
 use anyhow::Context;
+use futures_util::future::BoxFuture;
 use peer_api::{BootstrapParams, ModeSwitch, StandbyCommand, StandbyRequest};
 use peer_engine::AnyEngine;
 use peer_identity::DataDir;
@@ -34,7 +35,14 @@ type Shutdown<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 ///
 /// SIGTERM, Ctrl-C and `shutdown` stop it gracefully. With `--standby`, a removed node returns to
 /// standby.
-pub async fn run(config: AgentConfig, shutdown: impl Future<Output = ()> + Send) -> anyhow::Result<ExitReason> {
+// The boxed futures make this function non-generic. The agent's code is then compiled once, in this
+// crate, and not again in each caller.
+#[inline(never)]
+pub fn run(config: AgentConfig, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, anyhow::Result<ExitReason>> {
+    Box::pin(run_process(config, shutdown))
+}
+
+async fn run_process(config: AgentConfig, shutdown: BoxFuture<'static, ()>) -> anyhow::Result<ExitReason> {
     raise_descriptor_limit();
     keep_memory_private();
     let engine = match &config.engine {

@@ -134,16 +134,22 @@ pub fn run<L: Subcommand>(
         Err(ParseError::Unsupported(error)) => return Err(error),
         Err(ParseError::Clap(error)) => error.exit(),
     };
+    match cli.command {
+        AnyCommand::Local(local) => run_local(local),
+        AnyCommand::Client(client_command) => run_client(client_command, host.as_ref(), command::<L>),
+    }
+}
+
+/// Runs a client command. `command_tree` returns the definition of the whole command line.
+///
+/// This function is not generic, so the commands are compiled in this crate and not in the caller.
+fn run_client(command: Command, host: Option<&HostSpec>, command_tree: fn() -> clap::Command) -> Result<(), CliError> {
     let mut console = Console::stdio();
-    let client_command = match cli.command {
-        AnyCommand::Local(local) => return run_local(local),
-        AnyCommand::Client(client_command) => client_command,
-    };
-    match client_command {
+    match command {
         Command::Completions(args) => completions::completions(&args, &mut console),
-        Command::Man(args) => completions::man(&args, command::<L>(), &mut console),
+        Command::Man(args) => completions::man(&args, command_tree(), &mut console),
         command => {
-            let client = Client::for_host(host.as_ref())?;
+            let client = Client::for_host(host)?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
             runtime.block_on(run_client_command(command, &client, &mut console))

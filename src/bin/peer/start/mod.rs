@@ -132,7 +132,7 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
         let mut config = options.resolve()?;
         config.trace_file = trace_file;
         baseline.check_engine(&config).await?;
-        peer_agent::run(config, parent_exited).await
+        peer_agent::run(config, Box::pin(parent_exited)).await
     });
     if result.is_err() {
         baseline.undo();
