@@ -33,16 +33,14 @@ pub fn labels(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<(Strin
 /// Parses `/dev/a:/dev/b:rwm` or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
 fn device(entry: &Field<'_>, report: &mut LoadReport) -> Result<Device, ComposeError> {
     if !entry.value.is_object() {
-        return entry.text()?.parse::<Device>().map_err(|reason| entry.error(KeyError::Hardware(reason.to_string())));
+        return entry.text()?.parse::<Device>().map_err(|reason| entry.error(reason));
     }
     entry.check_keys(&["source", "target", "permissions"], &[], report)?;
     let text = |key: &str| entry.optional(key, Field::text);
     let source = text("source")?.unwrap_or_default();
     let target = text("target")?.unwrap_or_else(|| source.clone());
     let permissions = text("permissions")?.unwrap_or_else(|| "rwm".to_owned());
-    format!("{source}:{target}:{permissions}")
-        .parse::<Device>()
-        .map_err(|reason| entry.error(KeyError::Hardware(reason.to_string())))
+    format!("{source}:{target}:{permissions}").parse::<Device>().map_err(|reason| entry.error(reason))
 }
 
 /// Returns the GPU label value for `gpus: all`, `gpus: [{count: 2}]` or the older
@@ -51,10 +49,7 @@ fn gpus(service: &Field<'_>, report: &mut LoadReport) -> Result<Option<String>, 
     if let Some(gpus) = service.get("gpus") {
         if !gpus.value.is_array() {
             let text = gpus.text()?;
-            return text
-                .parse::<Gpus>()
-                .map(|_| Some(text))
-                .map_err(|reason| gpus.error(KeyError::Hardware(reason.to_string())));
+            return text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| gpus.error(reason));
         }
         return single_gpu_request(&gpus, false, report);
     }
@@ -90,5 +85,5 @@ fn single_gpu_request(
         (None, Some(ids)) => format!("device={}", ids.texts()?.join(",")),
         (None, None) => "all".to_owned(),
     };
-    text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| entry.error(KeyError::Hardware(reason.to_string())))
+    text.parse::<Gpus>().map(|_| Some(text)).map_err(|reason| entry.error(reason))
 }

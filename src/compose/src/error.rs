@@ -4,6 +4,7 @@ use crate::interpolate::{EnvFileError, InterpolationError};
 use crate::resources::FileKind;
 use crate::syntax::{EmptyCapability, PortError, UlimitError, UnclosedQuote};
 use peer_api_types::ModeKind;
+use peer_model::spec::devices::HardwareError;
 use peer_model::units::UnitError;
 use std::num::ParseIntError;
 use std::path::PathBuf;
@@ -180,8 +181,8 @@ pub enum KeyError {
     #[error(transparent)]
     Ulimit(#[from] UlimitError),
     /// A device or a GPU request is invalid.
-    #[error("{0}")]
-    Hardware(String),
+    #[error(transparent)]
+    Hardware(#[from] HardwareError),
     /// The file that the key names is unreadable.
     #[error(transparent)]
     Read(#[from] ReadError),

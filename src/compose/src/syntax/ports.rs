@@ -6,7 +6,7 @@
 
 use super::words::{UnclosedQuote, split_fields};
 use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec, omit_empty};
-use peer_model::spec::PortOptions;
+use peer_model::spec::{PortOptions, PortOptionsError};
 use std::ops::RangeInclusive;
 
 /// An invalid port specification.
@@ -33,8 +33,8 @@ pub enum PortError {
     )]
     InvalidProtocol(String),
     /// A routing mesh option is invalid.
-    #[error("{0}")]
-    Options(String),
+    #[error(transparent)]
+    Options(#[from] PortOptionsError),
     /// A port in host mode has routing mesh options.
     #[error("routing mesh options can't be used in host mode, because the port bypasses the mesh")]
     OptionsInHostMode,
@@ -122,7 +122,7 @@ fn parse_long_form(text: &str) -> Result<Port, PortError> {
             other => return Err(PortError::UnknownField(other.to_owned())),
         }
     }
-    port.options = PortOptions::parse(&options.join(",")).map_err(|error| PortError::Options(error.to_string()))?;
+    port.options = PortOptions::parse(&options.join(","))?;
     if port.options != PortOptions::default() && port.mode == PublishMode::Host {
         return Err(PortError::OptionsInHostMode);
     }

@@ -32,6 +32,8 @@ pub enum StopAfterDisconnectError {
 
 /// Parses a duration in whole hours, minutes and seconds, such as `30s`, `5m` or `1m30s`. Fails if
 /// it is malformed or outside the allowed range.
+///
+/// This is stricter than [`crate::units::Nanos`], which also accepts fractions and smaller units.
 pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisconnectError> {
     let invalid = || StopAfterDisconnectError::Malformed(text.to_owned());
     let (mut secs, mut number, mut last_unit) = (0u64, None::<u64>, u64::MAX);

@@ -201,6 +201,8 @@ impl std::str::FromStr for BoolLabel {
     }
 }
 
+/// A size in a label. It is stricter than [`crate::units::Bytes`]: a whole number and at most one
+/// letter.
 struct ByteSize(u64);
 
 impl std::str::FromStr for ByteSize {
