@@ -236,7 +236,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     // A failed deploy exits with an error and prints a hint.
     tools.write_file("bad.yml", &STACK.replace("greeter:${TAG:-1}", "greeter:bad"));
     let paused = tools.run_failing(0, "stack deploy --resolve-image never -c bad.yml st").await;
-    assert!(paused.contains("service update paused") && paused.contains("hint: see why"), "{paused}");
+    assert!(paused.contains("service update paused") && paused.contains("hint: see task errors"), "{paused}");
     tools.run(1, "stack rollback -q st").await;
     assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
     // A second rollback does not return to the failed revision.
