@@ -208,9 +208,9 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
 }
 
 /// Calls `visit` for each token until it returns false. `visit` may consume more tokens itself.
-fn for_each_token<'w>(
-    tokens: &mut std::slice::Iter<'w, Token>,
-    mut visit: impl FnMut(&mut std::slice::Iter<'w, Token>, &Token) -> Result<bool, SyntaxError>,
+fn for_each_token<'t>(
+    tokens: &mut std::slice::Iter<'t, Token>,
+    mut visit: impl FnMut(&mut std::slice::Iter<'t, Token>, &Token) -> Result<bool, SyntaxError>,
 ) -> Result<(), SyntaxError> {
     while let Some(token) = tokens.next() {
         if !visit(tokens, token)? {

@@ -71,7 +71,7 @@ impl Lease {
         // An equal ballot is a retransmission after a lost response. It is safe to promise it
         // again.
         if ballot < self.durable.min_ballot() || has_conflicting_grant {
-            self.refuse(from, now);
+            self.reject(from, now);
             return;
         }
         let changed = ballot != self.durable.promised;
@@ -107,7 +107,7 @@ impl Lease {
         }
         self.observe_round(ballot.round);
         if ballot < self.durable.min_ballot() {
-            self.refuse(from, now);
+            self.reject(from, now);
             return;
         }
         if voter_set.id < self.durable.voter_set.id && !is_injected(Bug::AcceptsStaleVoterSet) {
@@ -152,7 +152,7 @@ impl Lease {
         }
     }
 
-    fn refuse(&mut self, to: NodeId, now: MonoTime) {
+    fn reject(&mut self, to: NodeId, now: MonoTime) {
         let active_grant = self.grant.filter(|g| g.expires > now);
         let remaining = active_grant.map_or(Duration::ZERO, |g| g.expires.since(now));
         self.send(

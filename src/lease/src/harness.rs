@@ -551,7 +551,7 @@ impl World {
     /// Returns the indices in the last committed voter set.
     pub fn voters(&self) -> BTreeSet<usize> {
         let last = self.checker.committed.last();
-        last.map(|e| e.voters.iter().map(|n| n.as_u128() as usize - 1).collect()).unwrap_or_default()
+        last.map(|set| set.voters.iter().map(|n| n.as_u128() as usize - 1).collect()).unwrap_or_default()
     }
 
     /// Returns the indices of the running nodes.

@@ -45,7 +45,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// The largest valid voter set. No correct leader creates a larger one, so it is ignored.
+/// The maximum size of a voter set. A larger set is ignored, because no correct leader creates one.
 pub const MAX_VOTERS: usize = 16;
 /// The maximum number of voters after a forced recovery. More would only slow it down.
 const MAX_FORCED_VOTERS: usize = 5;
@@ -210,6 +210,7 @@ pub struct Lease {
     disk_unverified: bool,
     /// Nodes that were permanently removed from the cluster. Recovery does not wait for them.
     removed: BTreeSet<NodeId>,
+    /// This voter's latest grant, which may have expired.
     grant: Option<Grant>,
     /// The highest released ballot. Delayed proposals with this ballot do not renew the grant.
     released: Option<Term>,
@@ -226,6 +227,7 @@ pub struct Lease {
     leader_hint: Option<(Term, MonoTime)>,
     /// True while the agent is shutting down. The node still votes but does not campaign.
     shutting_down: bool,
+    /// False while the next change of the voter set waits for [`Lease::allow_changes`].
     changes_allowed: bool,
     /// True if the caller must allow each change of the voter set individually.
     changes_gated: bool,
@@ -238,8 +240,8 @@ pub struct Lease {
 impl Lease {
     /// Creates the state machine from the persisted state. `seed` seeds the jitter.
     ///
-    /// Pass `is_first_start` only if this node has never made a promise, so that no grant from an
-    /// earlier generation can exist. Otherwise the node starts with the boot wait and recovery
+    /// Set `is_first_start` only if this node has never made a promise, so that no grant from an
+    /// earlier generation can exist. Otherwise the node starts with the boot wait (R1) and recovery
     /// (R10).
     pub fn new(
         me: NodeId,
@@ -394,7 +396,9 @@ impl Lease {
     /// Returns when [`Lease::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<MonoTime> {
         match &self.role {
-            _ if self.recovery.is_some() => self.recovery.as_ref().map(|d| d.deadline(!self.durable.restored)),
+            _ if self.recovery.is_some() => {
+                self.recovery.as_ref().map(|recovery| recovery.deadline(!self.durable.restored))
+            }
             Role::Follower => self.campaign_at,
             Role::Preparing(preparing) => Some(preparing.resend_at),
             Role::Leading(leading) => Some(leading.deadline(self.timing)),
@@ -431,7 +435,7 @@ impl Lease {
             LeaseMessage::Promise { ballot } => self.on_promise(from, ballot, now),
             LeaseMessage::Accepted { ballot, seq } => self.on_accepted(from, ballot, seq, now),
             LeaseMessage::Rejected { promised, holder, remaining_ms } => {
-                self.on_refused(from, promised, holder, Duration::from_millis(remaining_ms.into()), now);
+                self.on_rejected(from, promised, holder, Duration::from_millis(remaining_ms.into()), now);
             }
             LeaseMessage::StaleVoterSet { voter_set } => self.learn_voter_set(voter_set, now),
             LeaseMessage::RecoveryRequest { nonce } => self.on_recovery_request(from, nonce),

@@ -346,21 +346,21 @@ impl Lease {
         self.propose(now);
     }
 
-    /// Handles a refusal. The voter has promised `promised` and may have a grant to `holder` that
-    /// lasts for `remaining`.
-    pub(super) fn on_refused(
+    /// Handles `Rejected`. The voter has promised `promised` and may have a grant to the node
+    /// `grantee` that lasts for `remaining`.
+    pub(super) fn on_rejected(
         &mut self,
         from: NodeId,
         promised: Term,
-        holder: Option<NodeId>,
+        grantee: Option<NodeId>,
         remaining: Duration,
         now: MonoTime,
     ) {
         self.observe_round(promised.round);
         let until = now + remaining.min(self.timing.grant_duration);
-        if let Some(holder) = holder
-            && promised.node == holder
-            && holder != self.me
+        if let Some(grantee) = grantee
+            && promised.node == grantee
+            && grantee != self.me
             && until > now
         {
             self.leader_hint = Some((promised, until));
@@ -370,12 +370,12 @@ impl Lease {
             Role::Preparing(preparing) if promised > preparing.ballot => {
                 self.failed_campaigns = self.failed_campaigns.saturating_add(1);
                 self.step_down(now);
-                if holder.is_some_and(|h| h != self.me) {
+                if grantee.is_some_and(|node| node != self.me) {
                     self.campaign_at = self.campaign_at.map(|at| at.max(until));
                 }
             }
             Role::Preparing(preparing) => {
-                if holder.is_some_and(|h| h != self.me) {
+                if grantee.is_some_and(|node| node != self.me) {
                     preparing.granted_until.insert(from, until);
                     let earliest = self.majority_available_at(now);
                     let jitter = self.jitter(self.timing.candidate_stagger());

@@ -2,6 +2,7 @@
 //!
 //! The leader grows the set with the cluster, replaces failed voters, and shrinks the set when no
 //! replacement is available. Nodes can therefore fail one after another without loss of the quorum.
+//! A *spare* is a live non-voter that could become a voter.
 //!
 //! A failed voter is removed only after its replacement has become a voter (three voters, then
 //! four, then three). Until then the failed voter may return and vote, which matters if another
@@ -166,8 +167,8 @@ impl ReconfigPlanner<'_> {
 
     /// Returns how long a node must have been alive before it is tried as a voter.
     fn admit_after(&self) -> Duration {
-        let ReconfigTimeouts { admit_after, bootstrap_admit_after: admit_first_after, .. } = self.timeouts;
-        if self.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS { admit_first_after } else { admit_after }
+        let ReconfigTimeouts { admit_after, bootstrap_admit_after, .. } = self.timeouts;
+        if self.voter_set.voters.len() < MIN_FAULT_TOLERANT_VOTERS { bootstrap_admit_after } else { admit_after }
     }
 
     /// Returns the next time at which a live non-voter becomes old enough to be tried.

@@ -77,7 +77,7 @@ impl Recovery {
     }
 
     fn highest_promise(&self) -> Term {
-        self.responses.values().map(|a| a.promised).max().unwrap_or(Term::ZERO)
+        self.responses.values().map(|response| response.promised).max().unwrap_or(Term::ZERO)
     }
 
     /// Returns the time of the next query or, if earlier and allowed, of the disk fallback.
@@ -157,7 +157,7 @@ impl Lease {
         recovery.next_query_at = now + resend_interval * (1 << recovery.attempts.min(MAX_BACKOFF_EXPONENT));
         recovery.attempts += 1;
         let nonce = recovery.nonce;
-        let needs_query = |n: &NodeId| !recovery.responses.get(n).is_some_and(|a| a.recovered);
+        let needs_query = |n: &NodeId| !recovery.responses.get(n).is_some_and(|response| response.recovered);
         for to in peers.into_iter().filter(needs_query) {
             self.outputs.push_back(Output::Send { to, message: LeaseMessage::RecoveryRequest { nonce } });
         }
@@ -182,7 +182,7 @@ impl Lease {
         recovered: bool,
         now: MonoTime,
     ) {
-        let Some(recovery) = self.recovery.as_mut().filter(|d| d.nonce == nonce) else { return };
+        let Some(recovery) = self.recovery.as_mut().filter(|recovery| recovery.nonce == nonce) else { return };
         recovery.responses.insert(from, RecoveryResponse { promised: promised.max(voter_set.id.term), recovered });
         self.observe_round(promised.round);
         if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
@@ -212,7 +212,8 @@ impl Lease {
         {
             recovery.trust_disk_at = Some(now + self.timing.grant_duration);
         }
-        let recovered_count = voters.iter().filter(|n| recovery.responses.get(n).is_some_and(|a| a.recovered)).count();
+        let recovered_count =
+            voters.iter().filter(|n| recovery.responses.get(n).is_some_and(|response| response.recovered)).count();
         let all_responded = peers.iter().all(|n| recovery.responses.contains_key(n));
         let confirmed_by_peers = (peers_are_known && all_responded)
             || (voters.len() > 2 && recovered_count >= required_responses(voters.len()));

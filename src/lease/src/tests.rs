@@ -56,7 +56,7 @@ fn inject_fault(world: &mut World) {
 /// Restarts a random node from an older snapshot of its disk, and notifies it shortly afterwards.
 fn inject_disk_restore(world: &mut World) {
     // Recovery cannot repair a sole voter, because no other node has its promises.
-    if world.checker.committed.last().is_none_or(|e| e.voters.len() < 3) {
+    if world.checker.committed.last().is_none_or(|set| set.voters.len() < 3) {
         return;
     }
     let victim = world.rng.random_range(0..world.nodes.len());
@@ -298,7 +298,7 @@ fn swapping_voter_in_one_step_causes_disjoint_majorities() {
 }
 
 #[test]
-fn skipping_restamp_commits_voter_set_twice() {
+fn reusing_voter_set_id_commits_voter_set_twice() {
     assert!(first_violation(run_with_faults, Bug::ReusesVoterSetId, 20).contains("committed after"));
 }
 
@@ -385,7 +385,7 @@ fn voter_set_grows_to_three_then_five_as_nodes_join() {
         world.start(4);
         world.start(5);
         expect_voters(&mut world, 15 * SECOND, &[0, 1, 2, 3, 4]);
-        let sizes: Vec<usize> = world.checker.committed.iter().map(|e| e.voters.len()).collect();
+        let sizes: Vec<usize> = world.checker.committed.iter().map(|set| set.voters.len()).collect();
         assert_eq!(sizes, [1, 2, 3, 4, 5], "each step adds one voter and is committed before the next");
         assert_eq!(world.checker.terms, 1, "growing must not cause an election");
     }
@@ -448,7 +448,7 @@ fn failed_voter_is_removed_after_replacement_is_added() {
         world.crash(victim);
         let rest: Vec<usize> = (0..4).filter(|n| *n != victim).collect();
         expect_voters(&mut world, 20 * SECOND, &rest);
-        let sizes: Vec<usize> = world.checker.committed.iter().map(|e| e.voters.len()).collect();
+        let sizes: Vec<usize> = world.checker.committed.iter().map(|set| set.voters.len()).collect();
         assert_eq!(sizes, [3, 4, 3], "seed {seed}");
         assert_eq!(world.checker.terms, 1, "seed {seed}");
     }

@@ -67,7 +67,7 @@ pub struct Sim {
     pub loss: f64,
     /// Each node's side of a partition. Nodes on different sides cannot communicate.
     pub side: Vec<u8>,
-    /// The node that sends heartbeats to all others, as the leader does.
+    /// The node that exchanges heartbeats with all others, as the leader does.
     hub: Option<usize>,
     /// The number of messages sent.
     pub packets: u64,

@@ -16,7 +16,8 @@ use std::time::Duration;
 
 /// The factor by which the probe period grows while heartbeats cover every member.
 const IDLE_PROBE_MULTIPLIER: u32 = 12;
-/// The same factor for a node that receives heartbeats from all members itself.
+/// The same factor for a hub: a node that receives heartbeats from all members, as the leader of a
+/// small cluster does.
 const HUB_PROBE_MULTIPLIER: u32 = 5 * IDLE_PROBE_MULTIPLIER;
 
 /// The members that regularly send messages to this node.

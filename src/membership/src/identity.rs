@@ -301,14 +301,14 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn decoder_matches_serde_on_valid_corrupt_and_truncated_input(
-            node: u128, addr: SocketAddr, generation: u64, incarnation: u16, damage: (u8, u8), cut: u8,
+            node: u128, addr: SocketAddr, generation: u64, incarnation: u16, damage: (u8, u8), max_len: u8,
         ) {
             let src = Identity::new(NodeId::from_u128(node), addr, generation);
             let corrupt = |mut bytes: Vec<u8>| {
                 if let Some(byte) = bytes.get_mut(usize::from(damage.0)) {
                     *byte = damage.1;
                 }
-                bytes.into_iter().skip(2).take(cut.into()).collect::<Vec<u8>>()
+                bytes.into_iter().skip(2).take(max_len.into()).collect::<Vec<u8>>()
             };
             let member = corrupt(codec::encode(&Member::new(src.clone(), incarnation, foca::State::Suspect)));
             let message = foca::Message::Ack(7);

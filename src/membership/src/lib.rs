@@ -1,6 +1,6 @@
 //! Cluster membership and failure detection, based on SWIM (the foca crate) and Lifeguard.
 //!
-//! This code owns the member table, failure detection, joining from a list of members, push-pull,
+//! This crate owns the member table, failure detection, joining from a list of members, push-pull,
 //! announcements to dead members, graceful leaves, and rejoining after being declared down. It is
 //! independent of records, the lease, connections and disks. The caller authenticates senders,
 //! executes each [`Output`], and persists [`Output::NewGeneration`].
@@ -9,14 +9,16 @@
 //!
 //! - A member is keyed by its stable id and not by foca's identity, so a quick restart does not
 //!   mark it as down.
-//! - A node never accepts gossip about itself. It refutes a suspicion with a higher incarnation. It
-//!   answers a report that it is down, or has a newer generation, with a higher generation.
+//! - A node never accepts gossip about itself. It refutes a suspicion with a higher incarnation. If
+//!   a report marks it as down or names a newer generation of it, it rejoins with a higher
+//!   generation.
 //! - A report that a live member is down is normally verified by a direct check or a suspicion
 //!   first. The two sides of a healed partition therefore do not mark each other's members as down.
 //!
 //! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
 //! partitions, and `timers` compensates for local stalls. `table` holds the members, `push_pull`
-//! exchanges whole tables, and `foca_adapter` and `identity` connect this crate to foca.
+//! synchronizes the tables of two nodes, and `foca_adapter` and `identity` connect this crate to
+//! foca.
 
 mod foca_adapter;
 #[cfg(test)]
@@ -170,6 +172,7 @@ pub struct Membership {
     rng: ChaCha8Rng,
     /// The latest time that the caller passed in.
     now: MonoTime,
+    /// The foca instance, which runs the SWIM protocol. A rejoin replaces it.
     swim: FocaAdapter,
     timers: Timers,
     table: MemberTable,
@@ -181,6 +184,7 @@ pub struct Membership {
     has_left: bool,
     /// The cached result of [`Membership::deadline`]. Every input clears it.
     deadline: Cell<Option<MonoTime>>,
+    /// The number of inputs that were dropped as invalid.
     rejected: u64,
     outputs: VecDeque<Output>,
 }
@@ -321,6 +325,7 @@ impl Membership {
         identity::to_entry(&FocaMember::new(self.me.clone(), incarnation, foca::State::Alive))
     }
 
+    /// Returns true unless `node` is this node or was removed from the cluster.
     fn is_valid_peer(&self, node: NodeId) -> bool {
         node != self.me.node && !self.removed.contains(&node)
     }
@@ -370,7 +375,7 @@ impl Membership {
         }
         let info = self.table.get(from);
         let sender_unchanged =
-            info.is_some_and(|k| k.liveness == Liveness::Alive && k.generation == header.src.generation);
+            info.is_some_and(|info| info.liveness == Liveness::Alive && info.generation == header.src.generation);
         let mut scope = if sender_unchanged { Vec::new() } else { vec![from] };
         let updates = view.updates();
         let (accepted, all_accepted) = self.filter_updates(&updates);
@@ -500,8 +505,8 @@ impl Membership {
         if !self.begin_input(now) {
             return;
         }
-        while let Some(pending) = self.timers.pop_due(now) {
-            match pending {
+        while let Some(event) = self.timers.pop_due(now) {
+            match event {
                 TimerEvent::Foca(timer) => self.handle_foca_timer(timer),
                 TimerEvent::CheckTimeout(node) => self.finish_check(node),
                 TimerEvent::SuspicionTimeout(node) => self.handle_suspicion_timeout(node),
@@ -553,8 +558,8 @@ impl Membership {
             return false;
         }
         // The caller follows every input with `handle_deadline` at the same instant. All work that
-        // was due at the last call is therefore done, and no deadline can be later than the time
-        // since that call.
+        // was due at the last call is therefore done, and no deadline can be overdue by more than
+        // the time since that call.
         let tolerance = self.config.probe_rtt;
         if since_last_input > tolerance
             && let Some(stall) = self.timers.detect_stall(self.next_heartbeat_deadline(), now, tolerance)

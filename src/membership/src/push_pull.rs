@@ -275,7 +275,7 @@ impl Membership {
     }
 }
 
-/// The fields of a `Message::MembersPart`: a node's entries for some buckets of its table.
+/// The fields of a [`Message::MemberBuckets`]: a node's entries for some buckets of its table.
 #[derive(Debug)]
 pub struct MembersPart {
     /// The total number of buckets that the table is divided into.

@@ -243,6 +243,8 @@ impl Membership {
         self.suspicions.checks.get_mut(&node)
     }
 
+    /// Evaluates the direct check of `node` when its timer fires, and sends the result to the
+    /// members that requested it.
     pub(super) fn finish_check(&mut self, node: NodeId) {
         let Some(check) = self.suspicions.checks.remove(&node) else { return };
         let member =
@@ -342,6 +344,7 @@ impl Membership {
         self.table.live_count() > SMALL_CLUSTER_SIZE && self.table.liveness(node) == Some(Liveness::Suspect)
     }
 
+    /// Marks a member as down and gossips the change.
     fn mark_down(&mut self, node: NodeId) {
         let down = self.swim.find(node).map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
         let effects = self.swim.apply(down.into_iter().collect(), true);
@@ -422,6 +425,8 @@ impl Membership {
         self.send_member_its_entry(node, true);
     }
 
+    /// Marks the suspect as down, unless it has sent a message since the suspicion began or this
+    /// node is isolated.
     pub(super) fn handle_suspicion_timeout(&mut self, node: NodeId) {
         let now = self.timers.detector_time(self.now);
         let Some(suspicion) = self.suspicions.open.get_mut(&node).filter(|suspicion| suspicion.expires_at <= now)

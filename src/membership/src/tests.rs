@@ -72,9 +72,9 @@ fn heartbeats_reduce_probes_without_slowing_detection() {
         let heartbeats = if hub.is_some() { 2 * 4 * 80 } else { 0 };
         (sim.packets - before).saturating_sub(heartbeats)
     };
-    let (usual, with_a_hub) = (cost(None), cost(Some(2)));
-    println!("{usual} messages per minute without a hub, {with_a_hub} plus heartbeats with one");
-    assert!(with_a_hub * 3 < usual);
+    let (without_hub, with_hub) = (cost(None), cost(Some(2)));
+    println!("{without_hub} messages per minute without a hub, {with_hub} plus heartbeats with one");
+    assert!(with_hub * 3 < without_hub);
     let mut elapsed = Vec::new();
     for seed in 0..40 {
         let mut sim = Sim::joined(5, seed);

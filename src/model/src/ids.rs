@@ -46,16 +46,16 @@ fn read_base36(text: &str) -> Result<u128, InvalidId> {
 /// Reinterprets an id as two `f64` values for fast binary encoding.
 ///
 /// bincode writes an `f64` as one 8-byte block, but it writes a `[u8; 16]` byte by byte, which cost
-/// a busy agent about 8% of its CPU time. The encoded bytes are the same as for a big-endian `[u8;
-/// 16]`. No arithmetic is done on the values, so NaN bit patterns are preserved.
+/// a busy agent about 8% of its CPU time. The encoded bytes are the same as for a big-endian
+/// `[u8; 16]`. No arithmetic is done on the values, so NaN bit patterns are preserved.
 fn to_f64_pair(id: u128) -> (f64, f64) {
-    let half = |half: u128| f64::from_bits((half as u64).swap_bytes());
+    let half = |bits: u128| f64::from_bits((bits as u64).swap_bytes());
     (half(id >> 64), half(id))
 }
 
 /// Reverses [`to_f64_pair`].
 fn from_f64_pair((high, low): (f64, f64)) -> u128 {
-    let half = |half: f64| u128::from(half.to_bits().swap_bytes());
+    let half = |float: f64| u128::from(float.to_bits().swap_bytes());
     half(high) << 64 | half(low)
 }
 
@@ -111,7 +111,7 @@ macro_rules! id {
                 if d.is_human_readable() {
                     String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
                 } else {
-                    <(f64, f64)>::deserialize(d).map(|to_f64_pair| Self(from_f64_pair(to_f64_pair)))
+                    <(f64, f64)>::deserialize(d).map(|pair| Self(from_f64_pair(pair)))
                 }
             }
         }

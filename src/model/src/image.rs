@@ -48,7 +48,8 @@ impl<'a> ImageRef<'a> {
     /// Splits a reference into its parts without validating them.
     pub fn parse(text: &'a str) -> Self {
         let (rest, digest) = text.split_once('@').map_or((text, None), |(rest, digest)| (rest, Some(digest)));
-        // A colon after the last slash starts the tag. A colon before it starts the registry's port.
+        // A colon after the last slash starts the tag. A colon before it starts the registry's
+        // port.
         let last_component = rest.rfind('/').map_or(0, |slash| slash + 1);
         match rest[last_component..].find(':').map(|colon| last_component + colon) {
             Some(colon) => Self { name: &rest[..colon], tag: Some(&rest[colon + 1..]), digest },
@@ -66,12 +67,13 @@ impl<'a> ImageRef<'a> {
         self.split_registry().map_or(self.name, |(_, repository)| repository)
     }
 
-    /// The first component is a registry if it is `localhost` or contains a dot or a colon.
+    /// Splits the name into registry and repository. The first component is a registry only if it
+    /// is `localhost` or contains a dot or a colon.
     fn split_registry(self) -> Option<(&'a str, &'a str)> {
         self.name.split_once('/').filter(|(first, _)| *first == "localhost" || first.contains(['.', ':']))
     }
 
-    /// Returns what selects the image in its repository: the digest, or else the tag, or else
+    /// Returns the image's version within its repository: the digest, or else the tag, or else
     /// `latest`.
     pub fn version(self) -> &'a str {
         self.digest.or(self.tag).unwrap_or(DEFAULT_TAG)

@@ -1,7 +1,7 @@
 //! Known bugs that tests can inject, one at a time, to prove that the simulator detects them.
 //!
-//! Unless the Cargo feature for bug injection is enabled, [`is_injected`] is a constant `false` and
-//! the compiler removes the buggy code.
+//! Unless the Cargo feature `inject-bugs` is enabled, [`is_injected`] is a constant `false` and the
+//! compiler removes the buggy code.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal),* $(,)?) => {
@@ -34,8 +34,7 @@ bugs! {
     /// The leader keeps acting after the voters' grants have expired.
     ActsAfterLeaseExpiry = "acts-after-lease-expiry",
     // Bugs in the lease protocol. The model checker (`netsim model`) finds them.
-    /// The leader assumes that a grant lasts as long as the voter does, with no margin for clock
-    /// drift.
+    /// The leader's lease lasts as long as a voter's grant, which leaves no margin for clock drift.
     NoDriftMargin = "no-drift-margin",
     /// A voter makes a promise while its grant to another node is still valid.
     PromiseWhileGranted = "promise-while-granted",
@@ -68,7 +67,7 @@ bugs! {
     StopsOldBeforeNewRuns = "stops-old-before-new-runs",
     /// Replacements ignore the parallelism limit.
     NoDisruptionBudget = "no-disruption-budget",
-    /// A node never contacts members that are marked down again.
+    /// A node stops announcing itself to members that are down or away.
     NoReannounce = "no-reannounce",
     /// While an update is paused, lost tasks are recreated from the failing revision.
     PausedUpdateUsesNewRevision = "paused-update-uses-new-revision",

@@ -1,7 +1,8 @@
 //! Invariants, each defined once as a predicate over plain values.
 //!
 //! The core asserts them in debug builds. The simulator and the lab's chaos tests check them
-//! against the state of every node (`netsim/src/invariants`).
+//! against the state of every node (`netsim/src/invariants`). Codes such as P3 are the ids under
+//! which those checks report a violation.
 
 use crate::ids::NodeId;
 use crate::rollout::{Rollout, RolloutState};

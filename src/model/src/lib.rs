@@ -1,4 +1,4 @@
-//! Data types shared by all other parts: services, tasks, nodes, rollouts, engine operations, and
+//! Data types shared by all other crates: services, tasks, nodes, rollouts, engine operations, and
 //! the keys and values of the replicated records.
 //!
 //! This crate contains only data and its validation. It has no scheduling or replication logic.
@@ -8,7 +8,7 @@
 //! - What the cluster decides and observes: [`task`], [`rollout`], [`node`] and [`voter_set`].
 //! - How it is stored and sent: [`record`] and [`wire`].
 //! - The interface to the container engine: [`engine`].
-//! - Basic types: [`ids`], [`time`] and [`limits`].
+//! - Basic types: [`ids`], [`time`], [`units`] and [`limits`].
 //! - Support for the simulator: [`invariants`] and [`injected_bugs`].
 
 pub mod engine;

@@ -1,4 +1,4 @@
-//! Size limits and timeouts, all in one place.
+//! Size limits and timeouts that several crates share.
 //!
 //! Input from the network, from files and from users is checked against these limits before it is
 //! used. An error caused by a limit names that limit.

@@ -1,5 +1,5 @@
-//! Parsing and formatting of durations, sizes, CPU counts and booleans, in the Go syntax that Docker
-//! uses.
+//! Parsing and formatting of durations, sizes, CPU counts and booleans, in the Go syntax that
+//! Docker uses.
 
 use std::str::FromStr;
 

@@ -204,8 +204,8 @@ mod tests {
         }
     }
 
-    fn permit_request(id: u128, is_held: bool) -> PermitRequest {
-        PermitRequest { task: TaskId::from_u128(id), may_be_running: is_held, permit_valid: is_held }
+    fn permit_request(id: u128, is_running: bool) -> PermitRequest {
+        PermitRequest { task: TaskId::from_u128(id), may_be_running: is_running, permit_valid: is_running }
     }
 
     #[test]

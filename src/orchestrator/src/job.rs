@@ -145,8 +145,10 @@ impl ServiceReconciler<'_> {
         let needs_task = |slot: &Slot| slot_states.get(slot).is_none_or(JobSlotState::needs_task);
         match spec.mode {
             Mode::ReplicatedJob { concurrent, total } => {
-                let busy =
-                    slot_states.values().filter(|t| !t.completed && (t.stopping || !t.active.is_empty())).count();
+                let busy = slot_states
+                    .values()
+                    .filter(|slot| !slot.completed && (slot.stopping || !slot.active.is_empty()))
+                    .count();
                 // Slots are numbered from 0, as in Swarm. The docker CLI's progress display depends
                 // on this.
                 let open = (0..total).map(Slot::Replica).filter(needs_task);

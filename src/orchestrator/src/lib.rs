@@ -3,7 +3,7 @@
 //! The leader calls [`reconcile`], which performs no I/O and returns the records to write.
 //! `rolling_update` handles long-running services, and `job` handles services that run to
 //! completion. Both use `slots` to group tasks, `placement` to assign them to nodes, and
-//! `task_overlay` to collect their changes. `rollout_status` tracks the progress of an update,
+//! `task_overlay` to collect their changes. `rollout_status` maintains the status of an update,
 //! `fencing` implements at-most-once tasks, and `task_reaper` deletes old tasks.
 //!
 //! A new spec, a rollback, a drain, a changed constraint, a lost node and a task that keeps failing
@@ -64,7 +64,7 @@ pub struct ReconcileInput<'a> {
     pub nodes: &'a BTreeMap<NodeId, NodeInfo>,
     /// Tasks whose service has been removed.
     pub orphans: Vec<Orphan<'a>>,
-    /// Tasks that a previous leader created and that have no node in the local store.
+    /// Live tasks that a previous leader wrote and that have no assigned node in the local store.
     pub inherited: BTreeSet<TaskId>,
     /// Number of ended tasks to keep per slot.
     pub history_limit: usize,
@@ -311,7 +311,7 @@ impl<'a> ServiceReconciler<'a> {
 
     fn wake_at(&mut self, at: MonoTime) {
         if at > self.now.mono {
-            self.next_timer = Some(self.next_timer.map_or(at, |w| w.min(at)));
+            self.next_timer = Some(self.next_timer.map_or(at, |timer| timer.min(at)));
         }
     }
 

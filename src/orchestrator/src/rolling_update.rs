@@ -17,8 +17,9 @@
 //! in advance: the preparation time gives a bad release time to fail before it reaches the next
 //! slot.
 //!
-//! If a service tolerates one extra replica (see [`ServiceSpec`]), a drain starts each successor
-//! before it stops the old task. Several such tasks can therefore move at once.
+//! If a service tolerates one extra replica ([`ServiceSpec::tolerates_extra_replica`]), a drain
+//! starts each successor before it stops the old task. This is called a *surge*. Several such tasks
+//! can therefore move at once.
 //!
 //! Start-first needs capacity for both tasks. If no node has it, a failing task that is not serving
 //! is replaced stop-first. Otherwise failing tasks could occupy the nodes forever. The old task is
@@ -106,9 +107,9 @@ impl ServiceReconciler<'_> {
             self.desired_state_changed = false;
             let unavailable = self.count_scaled_down_in_transition(slots, soft_state)
                 + self.count_unavailable_slots(spec, &by_slot, soft_state, scheduler);
-            let mut may_stop = self.disruption_budget(spec).saturating_sub(unavailable);
+            let mut remaining_budget = self.disruption_budget(spec).saturating_sub(unavailable);
             for (_, tasks) in &by_slot {
-                self.advance_slot(spec, tasks, &mut may_stop, soft_state, scheduler);
+                self.advance_slot(spec, tasks, &mut remaining_budget, soft_state, scheduler);
             }
             if !self.desired_state_changed {
                 break;
@@ -210,13 +211,13 @@ impl ServiceReconciler<'_> {
 
     // ---- Occupied slots
 
-    /// Advances one slot's replacement by one step. `may_stop` is the remaining disruption budget:
-    /// the number of serving slots that may still be stopped.
+    /// Advances one slot's replacement by one step. `remaining_budget` is the number of serving
+    /// slots that may still be stopped.
     fn advance_slot(
         &mut self,
         spec: &ServiceSpec,
         tasks: &SlotTasks,
-        may_stop: &mut usize,
+        remaining_budget: &mut usize,
         soft_state: &SoftState,
         scheduler: &Scheduler,
     ) {
@@ -249,9 +250,9 @@ impl ServiceReconciler<'_> {
                 if self.uses_surge(&current, cause.as_ref()) {
                     return self.advance_desired_state(successor.id, DesiredState::Running, "");
                 }
-                let Some(remaining) = may_stop.checked_sub(1) else {
-                    // The budget is exhausted. A slot that holds it may be waiting for the capacity
-                    // that this successor reserves, so release that capacity.
+                let Some(remaining) = remaining_budget.checked_sub(1) else {
+                    // The budget is exhausted. A slot that uses the budget may be waiting for the
+                    // capacity that this successor reserves, so release that capacity.
                     if self.unplaced_tasks().any(|t| !self.is_slot_serving(t.slot)) {
                         self.advance_desired_state(
                             successor.id,
@@ -261,15 +262,15 @@ impl ServiceReconciler<'_> {
                     }
                     return;
                 };
-                *may_stop = remaining;
+                *remaining_budget = remaining;
             }
             let reason = cause.map_or("replaced".to_owned(), |c| c.message());
             self.advance_desired_state(current.id, DesiredState::Shutdown, &reason);
         }
     }
 
-    /// Advances a slot that has no successor. Starts its prepared task once the predecessor has
-    /// stopped.
+    /// Advances a slot that has no successor. Cancels an unplaced task of an old revision, and
+    /// starts a prepared task once its predecessor has stopped.
     fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState) {
         if current.node.is_none() && current.revision != self.revision_for_new_tasks() {
             self.advance_desired_state(current.id, DesiredState::Shutdown, "superseded before it was placed");
@@ -376,8 +377,8 @@ impl ServiceReconciler<'_> {
         let status = self.tasks.status(task.id);
         if paused.is_none() && self.is_outdated(task) {
             // A global service's task cannot be updated while its node accepts no new tasks.
-            let stuck = matches!(task.slot, Slot::Node(_)) && !node.is_ready();
-            return (!stuck).then_some(ReplacementCause::Updated);
+            let is_blocked = matches!(task.slot, Slot::Node(_)) && !node.is_ready();
+            return (!is_blocked).then_some(ReplacementCause::Updated);
         }
         let failing = status.is_some_and(|s| s.phase >= TaskPhase::Failed);
         if let Some(rollout) = paused {
@@ -415,8 +416,8 @@ impl ServiceReconciler<'_> {
     /// Tasks with a restart limit are never moved. A move resets the attempt count, so the limit
     /// would never be reached.
     pub(super) fn should_move_after_failures(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> bool {
-        let repeatedly = self.tasks.status(task.id).is_some_and(|s| s.crash_count() >= MOVE_AFTER_FAILURES);
-        repeatedly && spec.task.restart.max_attempts == 0 && self.has_alternative_node(task, spec, scheduler)
+        let failed_repeatedly = self.tasks.status(task.id).is_some_and(|s| s.crash_count() >= MOVE_AFTER_FAILURES);
+        failed_repeatedly && spec.task.restart.max_attempts == 0 && self.has_alternative_node(task, spec, scheduler)
     }
 
     /// Returns whether another ready, eligible node has capacity and no recent failure of this
@@ -436,8 +437,8 @@ impl ServiceReconciler<'_> {
     fn update_order(&self, spec: &ServiceSpec, slot: Slot) -> Order {
         // A global service's successor cannot bind a host port while the old task on the same node
         // holds it.
-        let same_node = matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some();
-        if same_node { Order::StopFirst } else { self.update_config(spec).order.unwrap_or(Order::StopFirst) }
+        let ports_conflict = matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some();
+        if ports_conflict { Order::StopFirst } else { self.update_config(spec).order.unwrap_or(Order::StopFirst) }
     }
 
     /// Returns whether a serving task on a drained node is replaced start-first, although updates
@@ -483,8 +484,9 @@ impl ServiceReconciler<'_> {
         let mut unavailable = 0;
         for (_, tasks) in by_slot {
             let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { continue };
-            let served = [tasks.current, tasks.successor].iter().flatten().any(|id| self.is_serving(&self.tasks[*id]));
-            let may_use_budget = !served || tasks.successor.is_none();
+            let is_serving =
+                [tasks.current, tasks.successor].iter().flatten().any(|id| self.is_serving(&self.tasks[*id]));
+            let may_use_budget = !is_serving || tasks.successor.is_none();
             unavailable += usize::from(
                 may_use_budget && self.is_in_transition(spec, &current, tasks.successor, soft_state, scheduler),
             );

@@ -36,17 +36,17 @@ impl ServiceReconciler<'_> {
             return;
         }
         let live = self.tasks.live().filter(|t| slots.desired.contains(&t.slot));
-        let dirty: Vec<&Task> = live
+        let to_replace: Vec<&Task> = live
             .filter(|t| self.is_outdated(t) || self.placement_changed(t, spec) && self.is_misplaced(t, spec, scheduler))
             .collect();
-        let total = dirty.iter().map(|t| t.slot).collect::<BTreeSet<_>>().len();
+        let total = to_replace.iter().map(|t| t.slot).collect::<BTreeSet<_>>().len();
         let manual = self.service.rolled_back;
-        if dirty.is_empty() && !manual {
+        if to_replace.is_empty() && !manual {
             return;
         }
         // The service may have been removed and recreated while its old tasks still ran. Their
         // revision is not a valid rollback target.
-        let running = dirty.iter().map(|t| t.revision).find(|r| !self.service.is_revision_of_predecessor(*r));
+        let running = to_replace.iter().map(|t| t.revision).find(|r| !self.service.is_revision_of_predecessor(*r));
         let from = self.last_good_revision().or(running);
         if !self.continues_previous_rollout() {
             self.exclude_up_to_date_tasks();

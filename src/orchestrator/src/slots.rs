@@ -106,8 +106,8 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns a global service's slots: every ready, eligible node, and down or paused nodes that
-    /// already have a task.
+    /// Returns a global service's slots: every ready, eligible node, and every node that is not
+    /// ready but may keep its existing task.
     fn node_slots(&self, spec: &ServiceSpec, scheduler: &Scheduler) -> BTreeSet<Slot> {
         // A node that accepts no new tasks (paused, engine unreachable) has a slot only if it
         // already has a task.

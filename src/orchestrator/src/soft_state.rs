@@ -12,8 +12,8 @@ use peer_model::time::MonoTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Losing more than a third of the nodes within this window is a mass failure. It more likely
-/// indicates a problem on the leader itself.
+/// Losing more than a third of the nodes within this window is a mass failure. A problem on the
+/// leader itself is then more likely than real failures.
 const MASS_FAILURE_WINDOW: Duration = Duration::from_secs(10);
 /// Delay before tasks are rescheduled after a mass failure. If this node is still the leader
 /// afterwards, a majority has granted or renewed its lease in the meantime, so the problem is not
@@ -26,7 +26,7 @@ const RESCHEDULE_PERIOD: Duration = Duration::from_secs(1);
 /// An idle service is reconciled again after this interval, in case a change went unnoticed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The leader's unreplicated state, kept between calls to [`reconcile`].
+/// The leader's unreplicated state, kept between calls to [`reconcile`](crate::reconcile).
 #[derive(Debug, Default, Clone)]
 pub struct SoftState {
     tasks: BTreeMap<TaskId, TaskTimers>,
@@ -36,7 +36,9 @@ pub struct SoftState {
     /// Services whose rollback target is unavailable on this node, and when that was first
     /// observed.
     rollback_target_missing: BTreeMap<ServiceId, MonoTime>,
+    /// When each down node was first seen down.
     down: BTreeMap<NodeId, MonoTime>,
+    /// When each unreachable engine was first seen unreachable.
     engine_down: BTreeMap<NodeId, MonoTime>,
     reschedule_period_start: Option<MonoTime>,
     reschedule_tokens: usize,
@@ -101,7 +103,8 @@ impl SoftState {
         Self { permits: PermitTable::new(now), down, ..Self::default() }
     }
 
-    /// Marks a service as changed, so that the next call to [`reconcile`] processes it.
+    /// Marks a service as changed, so that the next call to [`reconcile`](crate::reconcile)
+    /// processes it.
     pub fn mark_dirty(&mut self, service: ServiceId) {
         self.idle.remove(&service);
     }
@@ -162,10 +165,10 @@ impl SoftState {
     }
 
     /// Returns whether the task is failed now or has restarted since this leader took over.
-    pub(super) fn has_failed(&self, task: &TaskStatus) -> bool {
+    pub(super) fn has_failed(&self, status: &TaskStatus) -> bool {
         let initial_attempt =
-            self.initial_attempts.as_ref().and_then(|initial_attempts| initial_attempts.get(&task.task));
-        task.phase >= TaskPhase::Failed || task.attempt > initial_attempt.copied().unwrap_or_default()
+            self.initial_attempts.as_ref().and_then(|initial_attempts| initial_attempts.get(&status.task));
+        status.phase >= TaskPhase::Failed || status.attempt > initial_attempt.copied().unwrap_or_default()
     }
 
     pub(super) fn running_since(&self, task: TaskId) -> Option<MonoTime> {

@@ -76,8 +76,8 @@ impl<'a> TaskOverlay<'a> {
         self.entries[self.find(id).ok()?].status
     }
 
-    /// Returns the tasks that have at least one failed attempt, excluding failures caused by their
-    /// node.
+    /// Returns the tasks that have at least one failed attempt, excluding failures caused by an
+    /// outage (see [`TaskStatus::crash_count`]).
     pub fn failed(&self) -> impl Iterator<Item = (&Task, &TaskStatus)> {
         let statuses = self.entries.iter().filter_map(|entry| entry.status);
         let failed = self.failed.get_or_init(|| statuses.filter(|status| status.crash_count() > 0).collect());

@@ -298,10 +298,11 @@ impl Router {
             for port in &routed {
                 // Another node reported this port. Accept only the node port range, so that clients
                 // cannot be routed to other services on that machine.
-                let matches_target = |d: &&NodePort| {
-                    (d.protocol, d.target) == (port.protocol, port.target) && NODE_PORT_RANGE.contains(&d.port)
+                let matches_target = |candidate: &&NodePort| {
+                    (candidate.protocol, candidate.target) == (port.protocol, port.target)
+                        && NODE_PORT_RANGE.contains(&candidate.port)
                 };
-                let node_port = endpoint.node_ports.iter().find(matches_target).map(|d| d.port);
+                let node_port = endpoint.node_ports.iter().find(matches_target).map(|found| found.port);
                 if let Some(ip) = local_ip {
                     let addr = SocketAddr::new(ip, port.target);
                     routes.local_targets.insert((endpoint.task, (port.protocol, port.target)), addr);
@@ -437,8 +438,8 @@ mod tests {
         assert!(build(&[foreign]).local_targets.is_empty());
     }
 
-    /// Otherwise the local kernel would forward clients to any service that listens on that
-    /// machine.
+    /// If such a port were accepted, the local kernel would forward clients to any service that
+    /// listens on that machine.
     #[test]
     fn remote_node_port_outside_range_is_ignored() {
         for port in [22, 60_999, 65_000] {

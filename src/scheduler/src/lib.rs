@@ -35,15 +35,15 @@ use std::collections::BTreeMap;
 
 /// A request to find a node for one task.
 #[derive(Debug, Clone, Copy)]
-pub struct PlacementRequest<'d> {
+pub struct PlacementRequest<'r> {
     /// The service that the task belongs to.
     pub service: ServiceId,
     /// The spec of the task's revision.
-    pub spec: &'d ServiceSpec,
+    pub spec: &'r ServiceSpec,
     /// Number of recent failures of this revision per node. Nodes with failures are chosen last.
-    pub recent_failures: &'d BTreeMap<NodeId, u32>,
+    pub recent_failures: &'r BTreeMap<NodeId, u32>,
     /// The task that the new task replaces, if any.
-    pub replaces: Option<ReplacedTask<'d>>,
+    pub replaces: Option<ReplacedTask<'r>>,
 }
 
 /// The task that a new task replaces. Its reservation must not have been released yet.
@@ -51,14 +51,14 @@ pub struct PlacementRequest<'d> {
 /// The replaced task never counts toward the maximum number of replicas per node. Otherwise a
 /// start-first update could not proceed on a full node (moby#40797).
 #[derive(Debug, Clone, Copy)]
-pub struct ReplacedTask<'d> {
+pub struct ReplacedTask<'r> {
     /// The node that the replaced task runs on.
     pub node: NodeId,
     /// The replaced task's spec, if that task stops before the new one starts. The new task may
     /// then reuse its resources and host ports.
     ///
     /// Also `None` if the spec is no longer available. Such a task has no reservation to reuse.
-    pub released_spec: Option<&'d ServiceSpec>,
+    pub released_spec: Option<&'r ServiceSpec>,
 }
 
 /// Selects nodes for tasks and tracks the reservations on each node.

@@ -43,8 +43,8 @@ impl NodeInfo {
     /// Returns whether the node accepts new tasks: it is alive and active, and its engine is
     /// reachable.
     ///
-    /// The rules for tasks that already run are less strict. See `Scheduler::check_running_task`
-    /// and `Scheduler::eligible_nodes`.
+    /// The rules for tasks that already run are less strict. See
+    /// [`crate::Scheduler::check_running_task`] and [`crate::Scheduler::eligible_nodes`].
     pub fn is_ready(&self) -> bool {
         self.not_ready_reason().is_none()
     }

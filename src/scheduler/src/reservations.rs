@@ -104,7 +104,7 @@ struct DeferredResources {
 /// A node's usage as it applies to one request. It excludes the task that is being replaced or
 /// checked.
 #[derive(Debug, Clone, Copy)]
-pub struct NodeUsage<'h> {
+pub struct NodeUsage<'r> {
     /// Number of tasks of the requesting service.
     pub service_tasks: u32,
     /// Number of tasks of all services.
@@ -113,8 +113,8 @@ pub struct NodeUsage<'h> {
     pub nano_cpus: u64,
     /// Reserved memory, in bytes.
     pub memory: u64,
-    freed_ports: &'h [Port],
-    freed_generic: [Option<&'h GenericResources>; 2],
+    freed_ports: &'r [Port],
+    freed_generic: [Option<&'r GenericResources>; 2],
 }
 
 impl<'a> NodeAllocation<'a> {
@@ -178,11 +178,11 @@ impl<'a> NodeAllocation<'a> {
 
     /// Returns the usage that applies to `request`. `service_reservations` holds the requesting
     /// service's tasks on this node.
-    pub fn usage_for<'h>(
+    pub fn usage_for<'r>(
         &self,
         request: &PlacementRequest<'_>,
-        service_reservations: Option<&'h ServiceReservations>,
-    ) -> NodeUsage<'h> {
+        service_reservations: Option<&'r ServiceReservations>,
+    ) -> NodeUsage<'r> {
         let mut usage = NodeUsage {
             service_tasks: service_reservations.map_or(0, |reservations| reservations.count),
             tasks: self.tasks,
@@ -191,7 +191,7 @@ impl<'a> NodeAllocation<'a> {
             freed_ports: &[],
             freed_generic: [None; 2],
         };
-        let (Some(ReplacedTask { node, released_spec: frees }), Some(service_reservations)) =
+        let (Some(ReplacedTask { node, released_spec }), Some(service_reservations)) =
             (request.replaces, service_reservations)
         else {
             return usage;
@@ -201,7 +201,7 @@ impl<'a> NodeAllocation<'a> {
         }
         usage.service_tasks = usage.service_tasks.saturating_sub(1);
         usage.tasks = usage.tasks.saturating_sub(1);
-        if let Some(freed) = frees.and_then(|spec| service_reservations.find_by_spec(spec)) {
+        if let Some(freed) = released_spec.and_then(|spec| service_reservations.find_by_spec(spec)) {
             usage.nano_cpus = usage.nano_cpus.saturating_sub(freed.nano_cpus);
             usage.memory = usage.memory.saturating_sub(freed.memory);
             usage.freed_ports = &freed.ports;
@@ -213,7 +213,7 @@ impl<'a> NodeAllocation<'a> {
     /// Returns the usage by all tasks except the one that holds `reservation`.
     ///
     /// Deferred reservations are excluded too, so that they never evict a running task.
-    pub fn usage_excluding<'c>(&'c self, reservation: &'c Reservation) -> NodeUsage<'c> {
+    pub fn usage_excluding<'r>(&'r self, reservation: &'r Reservation) -> NodeUsage<'r> {
         NodeUsage {
             service_tasks: 0,
             tasks: self.tasks.saturating_sub(1),

@@ -80,7 +80,7 @@ impl SpreadTree {
     /// Compares two scored nodes. `Less` means that `a` is better. The node id breaks any remaining
     /// tie.
     pub fn compare(&self, a: &Score, a_id: NodeId, b: &Score, b_id: NodeId) -> Ordering {
-        let node_key = |r: &Score, id: NodeId| (r.service_tasks, r.load, r.tie_breaker, id);
+        let node_key = |score: &Score, id: NodeId| (score.service_tasks, score.load, score.tie_breaker, id);
         a.failures
             .cmp(&b.failures)
             .then_with(|| self.task_counts(a.path_offset).cmp(self.task_counts(b.path_offset)))

@@ -76,11 +76,11 @@ pub fn placement_request(service: ServiceId, spec: &ServiceSpec) -> PlacementReq
 
 /// Marks `request` as replacing a task on `node`. `released_spec` is that task's spec if it stops
 /// first.
-pub fn replacing<'d>(
-    request: PlacementRequest<'d>,
+pub fn replacing<'r>(
+    request: PlacementRequest<'r>,
     node: NodeId,
-    released_spec: Option<&'d ServiceSpec>,
-) -> PlacementRequest<'d> {
+    released_spec: Option<&'r ServiceSpec>,
+) -> PlacementRequest<'r> {
     PlacementRequest { replaces: Some(ReplacedTask { node, released_spec }), ..request }
 }
 

@@ -550,13 +550,13 @@ fn place_five_thousand(spec: &ServiceSpec) {
 
 #[test]
 #[ignore = "large: for timing"]
-fn five_thousand_plain_tasks_on_a_thousand_nodes() {
+fn benchmark_five_thousand_plain_tasks_on_a_thousand_nodes() {
     place_five_thousand(&spec());
 }
 
 #[test]
 #[ignore = "large: for timing"]
-fn five_thousand_constrained_tasks_on_a_thousand_nodes() {
+fn benchmark_five_thousand_constrained_tasks_on_a_thousand_nodes() {
     place_five_thousand(&spec_with(
         json!({"Resources": {"Reservations": {"MemoryBytes": GIB / 4}}, "Placement": {
             "Constraints": ["node.platform.os==linux", "node.labels.zone!=x"],
@@ -568,7 +568,7 @@ fn five_thousand_constrained_tasks_on_a_thousand_nodes() {
 
 #[test]
 #[ignore = "large: for timing"]
-fn five_thousand_rejections_on_a_thousand_nodes() {
+fn benchmark_five_thousand_rejections_on_a_thousand_nodes() {
     let (nodes, spec) = (thousand_nodes(), with_placement(json!({"Constraints": ["node.labels.zone==nowhere"]})));
     let scheduler = Scheduler::new(&nodes);
     for _ in 0..5_000 {

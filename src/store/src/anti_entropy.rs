@@ -48,8 +48,8 @@ impl Store {
         self.send(to, Message::CompareHash { hash });
     }
 
-    /// Requests all records that `to` has and this node lacks. `to` may send a reverse request. The
-    /// response contains `nonce`.
+    /// Requests all records that `to` has and this node lacks. If `to` also lacks records, it sends
+    /// a request in the other direction (a reverse request). The response contains `nonce`.
     pub fn request_delta(&mut self, to: NodeId, nonce: u64) {
         let versions = self.versions.logs().clone();
         self.send(to, Message::DeltaRequest { nonce, scope: Scope::All, versions, is_reverse: false });
@@ -218,7 +218,7 @@ impl Store {
     /// Discards the acknowledgements and the incomplete delta of a node that has left or restarted.
     pub fn forget_peer(&mut self, node: NodeId) {
         self.peer_progress.forget(node);
-        self.partial_delta.take_if(|reading| reading.is_from(node));
+        self.partial_delta.take_if(|partial| partial.is_from(node));
     }
 
     /// Sets the voters. The store tracks their acknowledgements for all logs.

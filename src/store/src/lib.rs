@@ -541,11 +541,12 @@ impl Store {
         self.insert_if_newer(record)
     }
 
-    /// Returns true, and reports it, if the record's timestamp is too far ahead of the local clock.
+    /// Returns true, and reports the rejection, if the record's timestamp is too far ahead of the
+    /// local clock.
     ///
-    /// An invalid record is skipped, but this record is not, because the local clock may be the
-    /// wrong one. Until the clock is fixed, this node neither stores nor acknowledges this record
-    /// or any later record of its log.
+    /// The version vector advances past an invalid record, but not past this one, because the local
+    /// clock may be the wrong one. Until the clock is fixed, this node neither stores nor
+    /// acknowledges this record or any later record of its log.
     fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
         let limit = now.wall.0.saturating_add(limits::MAX_CLOCK_DRIFT.as_millis() as u64);
         if record.stamp.hlc.wall().0 <= limit || is_injected(Bug::HlcUnbounded) {

@@ -22,8 +22,9 @@ pub(super) struct VersionTracker {
     logs: VersionVector,
     hash: u64,
     /// The last version of each log that has no current record any more. It is kept in memory only.
-    /// At `limits::MAX_EMPTIED_LOGS` entries it replaces `previously_emptied`. Forgetting an entry
-    /// only means that a peer sends the log's records again.
+    /// When it reaches `limits::MAX_EMPTIED_LOGS` entries, they move to `previously_emptied` and
+    /// replace the entries there. Forgetting an entry only means that a peer sends the log's
+    /// records again.
     emptied: VersionVector,
     previously_emptied: VersionVector,
 }

@@ -166,8 +166,8 @@ fn hosts(field: &JsonCursor<'_>) -> Result<Vec<String>, SpecError> {
     for item in field.items()? {
         let text = item.text()?;
         let mut words = text.split_whitespace();
-        let address_is_good = words.next().is_some_and(|ip| ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
-        if !address_is_good || words.next().is_none() {
+        let is_valid_address = words.next().is_some_and(|ip| ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
+        if !is_valid_address || words.next().is_none() {
             return Err(item.error(format!("{}: expected IP_ADDRESS HOSTNAME [ALIAS...]", quoted(text))));
         }
     }

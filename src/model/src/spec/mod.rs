@@ -307,7 +307,7 @@ pub enum RestartCondition {
 /// Rules for selecting the node of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Placement {
-    /// Conditions that a node must all satisfy.
+    /// Constraints. A node must satisfy all of them.
     pub constraints: Vec<Constraint>,
     /// Node attributes, such as `node.labels.zone`, over whose values the tasks are spread evenly.
     /// The first has the highest priority.
@@ -365,8 +365,8 @@ pub struct UpdateConfig {
     pub monitor: Duration,
     /// Fraction of the slots that may fail, from 0 to 1.
     pub max_failure_ratio: f64,
-    /// `None` if the spec omits this whole config. The order is then stop-first, except that a
-    /// drain uses start-first if [`ServiceSpec::tolerates_extra_replica`] is true.
+    /// The update order. `None` if the spec omits this whole config. The order is then stop-first,
+    /// except that a drain uses start-first if [`ServiceSpec::tolerates_extra_replica`] is true.
     pub order: Option<Order>,
 }
 
@@ -401,7 +401,7 @@ pub struct PublishedPort {
     pub target: u16,
     /// The port on the nodes, or 0 until a number is assigned.
     pub published: u16,
-    /// On which nodes the port is open.
+    /// Selects the nodes on which the port is open.
     pub mode: PublishMode,
 }
 

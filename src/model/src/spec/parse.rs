@@ -42,7 +42,7 @@ const MAX_NAME_CHARS: usize = 63;
 // Swarm's minimum values for limits and reservations.
 const MIN_NANO_CPUS: u64 = 1_000_000;
 const MIN_MEMORY_BYTES: u64 = 4 * 1024 * 1024;
-/// Docker's integers are signed.
+/// Upper bound for resource quantities, which are signed 64-bit integers in Docker's API.
 const MAX_SIGNED: u64 = i64::MAX.unsigned_abs();
 
 /// Parses and validates Docker's `ServiceSpec` JSON, and applies the defaults. Returns the first

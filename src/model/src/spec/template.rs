@@ -1,5 +1,5 @@
-//! Per-task templates in a service spec, such as `{{.Service.Name}}`, `{{.Task.Slot}}` and `{{index
-//! .Service.Labels "x"}}`.
+//! Per-task templates in a service spec, such as `{{.Service.Name}}`, `{{.Task.Slot}}` and
+//! `{{index .Service.Labels "x"}}`.
 //!
 //! As in Docker, templates are expanded in environment variables, the hostname and mounts. They are
 //! also expanded in secrets and configs that were created with `--template-driver golang`.

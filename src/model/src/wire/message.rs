@@ -206,8 +206,8 @@ pub enum Message {
         /// Request number. It increases with each request.
         number: u64,
         /// The id that the leader chose for its current period of leadership. The leader only acts
-        /// on a request with this id, which proves that the request was sent during that period. 0
-        /// requests the id.
+        /// on a request with this id, which proves that the request was sent during that period. A
+        /// sender that does not have the id yet sends 0.
         leadership_id: u64,
         /// One entry for each task.
         requests: Vec<PermitRequest>,

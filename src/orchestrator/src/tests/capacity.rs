@@ -60,7 +60,7 @@ fn failing_task_releases_capacity_for_update() {
 fn pending_successor_is_placed_when_old_task_fails() {
     let mut harness = Harness::running(NODES, &Deployment { replicas: 0, ..Deployment::default() });
     harness.deploy_spec(two_cpu_spec("1", 4));
-    harness.run_until("all serve", |s| s.serving().len() == CAPACITY);
+    harness.run_until("all tasks are serving", |s| s.serving().len() == CAPACITY);
     let fixed_revision = harness.deploy_spec(two_cpu_spec("2", 4));
     harness.run_ticks(20);
     assert_eq!(
@@ -82,7 +82,7 @@ fn pending_successor_is_placed_when_old_task_fails() {
 fn pending_successor_does_not_block_failing_slot() {
     let mut harness = Harness::running(NODES, &Deployment { replicas: 0, ..Deployment::default() });
     harness.deploy_spec(two_cpu_spec("1", 4));
-    harness.run_until("all serve", |s| s.serving().len() == CAPACITY);
+    harness.run_until("all tasks are serving", |s| s.serving().len() == CAPACITY);
     let fixed_revision = harness.deploy_spec(two_cpu_spec("2", 4));
     harness.run_ticks(20);
     let pending = harness.tasks.values().find(|t| t.replaces.is_some()).unwrap().clone();

@@ -43,7 +43,7 @@ fn failure_after_monitor_period_does_not_fail_rollout() {
         spec.update.delay = Duration::from_secs(600);
         let mut harness = Harness::running(2, &Deployment { replicas: 2, ..Deployment::default() });
         let new = harness.deploy_spec(spec);
-        harness.run_until("the first is replaced", |s| s.serving_count(new) == 1);
+        harness.run_until("the first task is replaced", |s| s.serving_count(new) == 1);
         let until = harness.mono + run_time;
         while harness.mono < until {
             harness.run_ticks(1);
@@ -132,7 +132,7 @@ fn rollout_completes_when_task_ends_after_monitor_period() {
     spec.update.delay = Duration::from_secs(20);
     let mut harness = Harness::running(2, &Deployment { replicas: 2, ..Deployment::default() });
     let new = harness.deploy_spec(spec);
-    harness.run_until("the first is replaced", |s| s.serving_count(new) == 1);
+    harness.run_until("the first task is replaced", |s| s.serving_count(new) == 1);
     harness.run_ticks(40);
     let first = harness.serving().iter().find(|t| t.revision == new).unwrap().id;
     harness.fail_task(first);
@@ -149,7 +149,7 @@ fn new_leader_ignores_failures_tolerated_by_previous_leader() {
         spec.update.delay = Duration::from_secs(600);
         let mut harness = Harness::running(2, &Deployment { replicas: 2, ..Deployment::default() });
         let new = harness.deploy_spec(spec);
-        harness.run_until("the first is replaced", |s| s.serving_count(new) == 1);
+        harness.run_until("the first task is replaced", |s| s.serving_count(new) == 1);
         let first = harness.serving().iter().find(|t| t.revision == new).unwrap().id;
         harness.status.get_mut(&first).unwrap().attempt = 1;
         harness.change_leader();
@@ -174,7 +174,7 @@ fn node_failure_penalty_expires() {
         flaky.iter().for_each(|task| record_failed_attempt(harness.status.get_mut(task).unwrap()));
         harness.mono = harness.mono + ago;
         harness.nodes.get_mut(&id(3)).unwrap().liveness = Liveness::Down;
-        harness.run_until("all serve", |s| s.serving().len() == 6);
+        harness.run_until("all tasks are serving", |s| s.serving().len() == 6);
         harness.serving().iter().filter(|t| t.node == Some(id(1))).count()
     };
     assert_eq!((placed_after(Duration::from_secs(60)), placed_after(Duration::from_secs(3_600))), (2, 3));

@@ -87,11 +87,11 @@ fn job_update_starts_new_run_and_deletes_previous_run() {
 #[test]
 fn only_unfinished_slots_move_from_lost_or_drained_node() {
     let mut harness = Harness::job(3, replicated("1", 6, 6));
-    harness.run_until("some have ended", |s| !s.completed_tasks().is_empty());
+    harness.run_until("a task has completed", |s| !s.completed_tasks().is_empty());
     // From now on, tasks keep running.
     harness.behavior = |_| Behavior::Serves;
     harness.deploy_spec(replicated("2", 6, 6));
-    harness.run_until("all run", |s| s.serving().len() == 6);
+    harness.run_until("all tasks run", |s| s.serving().len() == 6);
     let finished = harness.serving().iter().find(|t| t.node == Some(id(1))).map(|t| t.id).unwrap();
     let status = harness.status.get_mut(&finished).unwrap();
     (status.phase, status.detail) = (TaskPhase::Complete, StatusDetail::WillNotRestart);
@@ -113,10 +113,10 @@ fn only_unfinished_slots_move_from_lost_or_drained_node() {
 fn rerun_stops_when_lost_node_reports_completion() {
     let mut harness = Harness::job(2, replicated("1", 1, 1));
     harness.behavior = |_| Behavior::Serves;
-    harness.run_until("it runs", |s| s.serving().len() == 1);
+    harness.run_until("the task runs", |s| s.serving().len() == 1);
     let (first, node) = harness.serving().iter().map(|t| (t.id, t.node.unwrap())).next().unwrap();
     harness.nodes.get_mut(&node).unwrap().liveness = Liveness::Down;
-    harness.run_until("it runs elsewhere", |s| s.serving().iter().any(|t| t.id != first));
+    harness.run_until("the task runs on another node", |s| s.serving().iter().any(|t| t.id != first));
     // The task completed on the lost node before that node received the shutdown.
     harness.nodes.get_mut(&node).unwrap().liveness = Liveness::Alive;
     let status = harness.status.get_mut(&first).unwrap();
@@ -132,7 +132,7 @@ fn rerun_stops_when_lost_node_reports_completion() {
 fn slot_with_exhausted_restarts_stays_failed_while_others_run() {
     let mut harness = Harness::job(3, replicated("1", 1, 3));
     harness.behavior = |_| Behavior::FailsPermanently;
-    harness.run_until("one has failed", |s| s.status.values().any(|s| s.phase == TaskPhase::Failed));
+    harness.run_until("one task has failed", |s| s.status.values().any(|s| s.phase == TaskPhase::Failed));
     harness.behavior = |_| Behavior::Completes;
     harness.run_ticks(60);
     assert_eq!((harness.completed_slots().len(), harness.tasks.len(), harness.active_count()), (2, 3, 0));
@@ -160,7 +160,7 @@ fn global_job_runs_once_per_node_including_late_nodes() {
 fn duplicate_task_from_another_leader_is_stopped() {
     let mut harness = Harness::job(3, replicated("1", 2, 2));
     harness.behavior = |_| Behavior::Serves;
-    harness.run_until("both run", |s| s.serving().len() == 2);
+    harness.run_until("both tasks run", |s| s.serving().len() == 2);
     let original = harness.serving()[0].clone();
     let duplicate = Task { id: TaskId::from_u128(1_000), node: Some(id(3)), ..original.clone() };
     harness.tasks.insert(duplicate.id, duplicate);

@@ -37,7 +37,7 @@ fn constraint_update_starts_rollout_and_waits_for_suitable_node() {
     set_label(&mut harness, free, "bern");
     let other = *harness.nodes.keys().find(|id| **id != free).unwrap();
     set_label(&mut harness, other, "lyon");
-    harness.run_until("all have moved", |s| s.serving().iter().all(|t| t.node == Some(other)));
+    harness.run_until("all tasks have moved", |s| s.serving().iter().all(|t| t.node == Some(other)));
     assert_eq!(harness.rollout, rollout);
 }
 
@@ -133,7 +133,7 @@ fn failure_count_survives_leader_change() {
         assert_eq!(harness.rollout_state(), Some(RolloutState::Updating));
         harness.change_leader();
     }
-    harness.run_until("it is paused", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
     assert_eq!(harness.rollout.as_ref().unwrap().failed.len(), 3);
     assert_eq!(harness.serving().len(), 8 - 3, "no more slots were touched");
 }
@@ -160,7 +160,9 @@ fn start_first_keeps_old_task_across_leader_change_and_scaling() {
     harness.run_ticks(50);
     assert_eq!(harness.serving().len(), 4);
     harness.behavior = |_| Behavior::Serves;
-    harness.run_until("all are new", |s| s.serving().len() == 5 && s.serving().iter().all(|t| t.revision.hlc > Hlc(1)));
+    harness.run_until("all tasks are updated", |s| {
+        s.serving().len() == 5 && s.serving().iter().all(|t| t.revision.hlc > Hlc(1))
+    });
 }
 
 /// Swarm replaces the tasks of a lost node using the bad spec of the paused update.
@@ -170,7 +172,7 @@ fn paused_revision_does_not_spread_when_nodes_fail_or_drain() {
     let old = harness.service.current;
     let bad = harness.deploy(&Deployment { tag: "2", replicas: 8, ..Deployment::default() });
     harness.behavior = crashes_unless_tag_1;
-    harness.run_until("it is paused", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
     let live_bad = |s: &Harness| s.tasks.values().filter(|t| t.desired.is_live() && t.revision == bad).count();
     harness.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Down;
     harness.nodes.get_mut(&id(2)).unwrap().spec.availability = Availability::Drain;
@@ -189,8 +191,8 @@ fn scaling_does_not_resume_paused_update() {
     let old = harness.service.current;
     harness.deploy(&Deployment { tag: "2", replicas: 5, ..Deployment::default() });
     harness.behavior = crashes_unless_tag_1;
-    harness.run_until("it is paused", |s| s.rollout_state() == Some(RolloutState::Paused));
-    harness.run_until("all serve", |s| s.serving_count(old) == 5);
+    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.run_until("all tasks are serving", |s| s.serving_count(old) == 5);
     for replicas in [7, 4] {
         harness.deploy(&Deployment { tag: "2", replicas, ..Deployment::default() });
         let created_before = harness.last_task_id;
@@ -228,7 +230,7 @@ fn monitor_period_starts_when_task_serves() {
         harness.run_ticks(u32::try_from(2 * MONITOR.as_millis() / TICK.as_millis()).unwrap());
         assert_eq!(harness.rollout_state(), Some(RolloutState::Updating));
         harness.behavior = |_| Behavior::Serves;
-        harness.run_until("the new one serves", |s| s.serving_count(new) == 1);
+        harness.run_until("the new task serves", |s| s.serving_count(new) == 1);
         let until = harness.mono + delay;
         while harness.mono < until {
             harness.run_ticks(1);
@@ -284,9 +286,9 @@ fn replacement_backoff_is_unaffected_by_wall_clock_jump() {
         assert_eq!(harness.serving().len(), 2, "a successor that cannot be prepared stops no task");
         harness.last_task_id - before
     };
-    let usual = tries(0);
-    assert!((2..50).contains(&usual), "{usual}");
-    assert_eq!(tries(5_000_000), usual);
+    let baseline = tries(0);
+    assert!((2..50).contains(&baseline), "{baseline}");
+    assert_eq!(tries(5_000_000), baseline);
 }
 
 /// Regression (simulator seed 31576, U4): a pull took longer to fail than a slot's backoff. The
@@ -314,8 +316,8 @@ fn drain_prepares_next_successor_in_advance() {
         let is_ready = |t: &&Task| s.status.get(&t.id).is_some_and(|s| s.phase == TaskPhase::Ready);
         s.tasks.values().filter(|t| t.desired == DesiredState::Ready).filter(is_ready).count()
     };
-    harness.run_until("one is stopped", |s| s.serving().len() == 3);
-    harness.run_until("the next is ready", |s| ready(s) == 1);
+    harness.run_until("one task is stopped", |s| s.serving().len() == 3);
+    harness.run_until("the next successor is ready", |s| ready(s) == 1);
     assert_eq!(harness.serving().len(), 3);
     harness.run_until("the first runs elsewhere", |s| s.serving().len() == 4);
     harness.run_ticks(29);
@@ -334,7 +336,7 @@ fn revision_that_exits_immediately_affects_only_one_slot() {
     let mut harness = Harness::running(3, &Deployment::default());
     harness.behavior = |tag| if tag == "1" { Behavior::Serves } else { Behavior::FailsPermanently };
     harness.deploy(&Deployment { tag: "2", ..Deployment::default() });
-    harness.run_until("it is paused", |s| s.rollout_state() == Some(RolloutState::Paused));
+    harness.run_until("the rollout pauses", |s| s.rollout_state() == Some(RolloutState::Paused));
     assert_eq!(harness.serving().len(), 3);
 }
 
@@ -348,7 +350,7 @@ fn update_waits_for_delay_between_slots() {
     let mut harness = Harness::running(3, &Deployment::default());
     let new = harness.deploy_spec(delayed("2"));
     for replaced in 1..4 {
-        harness.run_until("one more serves", |s| s.serving_count(new) == replaced);
+        harness.run_until("one more new task serves", |s| s.serving_count(new) == replaced);
         harness.run_ticks(29);
         assert_eq!((harness.serving().len(), harness.serving_count(new)), (4, replaced));
     }
@@ -360,7 +362,7 @@ fn drain_respects_update_config() {
     for (order, expected_minimum) in [("stop-first", 5), ("start-first", 6), ("", 6)] {
         let mut harness = Harness::running(2, &Deployment { replicas: 6, order, ..Deployment::default() });
         harness.nodes.get_mut(&id(1)).unwrap().spec.availability = Availability::Drain;
-        let mut fewest = usize::MAX;
+        let mut min_serving = usize::MAX;
         harness.run_until("the node is empty", |s| {
             s.serving().len() == 6 && s.serving().iter().all(|t| t.node == Some(id(2)))
         });
@@ -368,10 +370,11 @@ fn drain_respects_update_config() {
         second_harness.nodes.get_mut(&id(1)).unwrap().spec.availability = Availability::Drain;
         for _ in 0..100 {
             second_harness.run_ticks(1);
-            fewest = fewest.min(second_harness.tasks.values().filter(|t| second_harness.is_serving(t)).count());
+            min_serving =
+                min_serving.min(second_harness.tasks.values().filter(|t| second_harness.is_serving(t)).count());
         }
         assert!(second_harness.serving().iter().all(|t| t.node == Some(id(2))));
-        assert_eq!(fewest, expected_minimum, "{order}");
+        assert_eq!(min_serving, expected_minimum, "{order}");
     }
 }
 

@@ -213,10 +213,9 @@ fn file_targets_match_docker_and_invalid_ones_are_rejected() {
         let file = spec.task.container.files[0].clone();
         (file.target, file.uid, file.gid, file.mode)
     };
-    let owned_string = |text: &str| text.to_owned();
-    assert_eq!(target("Secret", json!({ "Name": "x" })), (owned_string("/run/secrets/x"), 0, 0, 0o444));
+    assert_eq!(target("Secret", json!({ "Name": "x" })), ("/run/secrets/x".to_owned(), 0, 0, 0o444));
     let owned = json!({ "Name": "/etc/x", "UID": "5", "GID": "6", "Mode": 0o400 });
-    assert_eq!(target("Secret", owned), (owned_string("/etc/x"), 5, 6, 0o400));
+    assert_eq!(target("Secret", owned), ("/etc/x".to_owned(), 5, 6, 0o400));
     assert_eq!(target("Config", json!({ "Name": "x" })).0, "/x");
     for (file, field) in [
         (json!({ "Name": "../x" }), "[0].File.Name"),
