@@ -48,8 +48,8 @@ pub(super) async fn load_or_create_identity(
 ) -> anyhow::Result<Bootstrap> {
     if let Some(identity) = dir.load()? {
         check_cluster(dir, &identity, config)?;
-        // Leave a not-yet-valid certificate to the running agent: right after a boot, the local
-        // clock may be wrong.
+        // Do not renew a certificate that is not valid yet, because the local clock may be wrong
+        // right after a boot. The running agent checks again later.
         let renewed = renew(dir, &identity, now, false).unwrap_or_else(|error| {
             tracing::warn!("cannot renew this node's certificate yet: {error:#}");
             None

@@ -213,12 +213,12 @@ impl Agent {
             let mesh = data_plane.start(config.publish_on, plain_tcp_addr, tunnels, mesh_sink, stop.clone()).await?;
 
             let (counters, events) = (Arc::new(NoticeCounters::default()), EventLog::default());
-            let measurements = Arc::new(MetricsRecorder::default());
+            let metrics = Arc::new(MetricsRecorder::default());
             let node_stats = NodeStats::new(identity.node(), handle.clone(), net.clone(), stop.clone());
             let sources = DashboardSources {
                 agent: handle.clone(),
                 counters: counters.clone(),
-                recorder: measurements.clone(),
+                recorder: metrics.clone(),
                 events: events.clone(),
                 logs: Arc::new(logs.clone()),
                 mesh: mesh.clone(),
@@ -228,7 +228,7 @@ impl Agent {
             let dashboard_url = dashboard.map(|dashboard| dashboard.link(addr.ip()));
             let cipher = Arc::new(SecretCipher::new(&identity.pem().ca_key));
             let log_source = Arc::new(logs.clone());
-            let extra = api_extra(
+            let dependencies = api_dependencies(
                 &identity,
                 clock.clone(),
                 dashboard_url.clone(),
@@ -237,7 +237,7 @@ impl Agent {
                 events.clone(),
                 (mesh.clone(), data_plane_description, bridges),
             );
-            let api = Api::for_agent(&config.api_config(), handle.clone(), extra, stop.clone());
+            let api = Api::for_agent(&config.api_config(), handle.clone(), dependencies, stop.clone());
             api_tls::start(&config, addr, &identity, clock.clone(), api.clone(), stop.clone()).await?;
             match api_socket {
                 Some(api_socket) => api_socket.set_member(api),
@@ -262,7 +262,7 @@ impl Agent {
                 leaving: false,
                 bootstrapping: first_start,
                 counters,
-                measurements,
+                metrics,
                 events,
                 disk_events: disk_queue,
                 net_events,
@@ -329,7 +329,7 @@ impl Agent {
     /// Waits until the other nodes have registered this node, for at most `max_wait`.
     pub async fn wait_until_registered(&self, max_wait: Duration) {
         let registered = async {
-            // Each query is queued with the agent's other work.
+            // Pause between queries, because each one runs in the agent's event loop.
             while matches!(self.handle.query(|core| core.query().is_description_replicated()).await, Ok(false)) {
                 tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
             }
@@ -377,7 +377,7 @@ async fn start_net(
     }
 }
 
-fn api_extra(
+fn api_dependencies(
     identity: &Arc<Identity>,
     clock: Clock,
     dashboard_url: Option<String>,
@@ -394,9 +394,7 @@ fn api_extra(
         secret_cipher: cipher,
         logs,
         events,
-        client_cert: Arc::new(move |name, generation| {
-            Ok(issuer.issue_client(name, generation, clock.now().wall)?)
-        }),
+        client_cert: Arc::new(move |name, generation| Ok(issuer.issue_client(name, generation, clock.now().wall)?)),
         dashboard_link: dashboard_url,
         mesh,
         mesh_description: data_plane_description,
@@ -454,13 +452,13 @@ fn join_service(agent: AgentHandle) -> JoinService {
     Arc::new(move |request: JoinAttempt| {
         let agent = agent.clone();
         Box::pin(async move {
-            let to_refusal = |e: peer_core::io::RequestError| JoinRejection::Other(e.to_string());
+            let to_rejection = |e: peer_core::io::RequestError| JoinRejection::Other(e.to_string());
             let (cluster, id_in_use, members) = agent
                 .query(move |core| {
                     (core.query().cluster(), core.query().node(request.node).is_some(), core.query().member_table())
                 })
                 .await
-                .map_err(to_refusal)?;
+                .map_err(to_rejection)?;
             if cluster.join_secret.is_empty() {
                 return Err(JoinRejection::Other(
                     "this node has only just joined the cluster: try again in a moment".to_owned(),
@@ -509,7 +507,7 @@ struct EventLoop {
     /// True during the first start, until the first write is durable.
     bootstrapping: bool,
     counters: Arc<NoticeCounters>,
-    measurements: Arc<MetricsRecorder>,
+    metrics: Arc<MetricsRecorder>,
     events: EventLog,
     disk_events: mpsc::UnboundedReceiver<DiskEvent>,
     net_events: mpsc::Receiver<NetEvent>,
@@ -539,7 +537,7 @@ impl EventLoop {
                 Some(event) = self.disk_events.recv() => self.on_disk(event),
                 Some(event) = self.net_events.recv() => self.on_net(event),
                 Some(event) = self.engine_events.recv() => {
-                    self.measurements.record_engine_event(&event);
+                    self.metrics.record_engine_event(&event);
                     self.handle_event(Event::Engine(event));
                 }
                 Some(event) = self.mesh_events.recv() => self.handle_event(Event::Mesh(event)),
@@ -575,7 +573,7 @@ impl EventLoop {
             trace.record_state(&self.core, now);
         }
         let cluster_events = self.core.take_events(now);
-        self.measurements.record_events(&cluster_events);
+        self.metrics.record_events(&cluster_events);
         self.events.add(cluster_events);
         self.execute_effects();
     }
@@ -611,7 +609,7 @@ impl EventLoop {
     fn on_net(&mut self, event: NetEvent) {
         match event {
             NetEvent::Message { from, bytes } => {
-                self.measurements.record_received(&bytes);
+                self.metrics.record_received(&bytes);
                 self.handle_event(Event::Message { from, bytes });
             }
             NetEvent::LinkUp { node } => tracing::debug!(%node, "connected"),
@@ -652,7 +650,7 @@ impl EventLoop {
                 self.next_request += 1;
                 let id = RequestId(self.next_request);
                 self.replies.insert(id, (reply, span.clone()));
-                self.measurements.start_request(id);
+                self.metrics.start_request(id);
                 self.leaving |= matches!(request, Request::RemoveNode { id, .. } if id == self.node);
                 span.in_scope(|| self.handle_event(Event::Request { id, request }));
             }
@@ -667,14 +665,14 @@ impl EventLoop {
             }
             match effect {
                 Effect::Send { to, addr, datagram, bytes } => {
-                    self.measurements.record_sent(&bytes);
+                    self.metrics.record_sent(&bytes);
                     self.net.send(to, addr, bytes, datagram);
                 }
                 Effect::Persist { id, writes, is_retry: false } => self.disk.persist(id, writes),
                 Effect::Persist { id, writes, is_retry: true } => self.disk.retry_persist(id, writes),
                 Effect::Engine { op, mut operation } => {
                     self.cipher.prepare_files(&mut operation);
-                    self.measurements.start_engine_call(op, &operation);
+                    self.metrics.start_engine_call(op, &operation);
                     self.span_for_op(op).in_scope(|| self.engine.submit(op, operation));
                 }
                 Effect::Publish { version, table } => self.mesh.apply(version, table),
@@ -682,7 +680,7 @@ impl EventLoop {
                     self.mesh.await_drained(task, everywhere)
                 }
                 Effect::Reply { id, reply } => {
-                    self.measurements.finish_request(id, &reply);
+                    self.metrics.finish_request(id, &reply);
                     if let Some((reply_sender, span)) = self.replies.remove(&id) {
                         self.log_accepted_change(&reply, &span);
                         // The client may have disconnected.
@@ -721,9 +719,9 @@ impl EventLoop {
     /// Logs an accepted service change in the request's span. The change id links this line to the
     /// later rollout and task lines.
     fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
-        let Ok(accepted) = reply else { return };
-        let service = accepted.id.parse().ok().and_then(|id| self.core.query().change_of_service(id));
-        let write_status = accepted.pending().map_or("acknowledged", |warning| warning.message.as_str());
+        let Ok(receipt) = reply else { return };
+        let service = receipt.id.parse().ok().and_then(|id| self.core.query().change_of_service(id));
+        let write_status = receipt.pending().map_or("acknowledged", |warning| warning.message.as_str());
         if let Some((service, change)) = service {
             request_span.record("change", &change);
             request_span.in_scope(|| tracing::info!(service, change, status = write_status, "change accepted"));

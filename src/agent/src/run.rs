@@ -139,8 +139,8 @@ async fn run_until_shutdown(mut agent: Agent, shutdown: Shutdown<'_>) -> ExitRea
 }
 
 /// Runs a node with `--standby`. The API socket stays bound while the node joins and leaves
-/// clusters. Public so that tests can run it in-process.
-pub async fn run_with_standby(
+/// clusters.
+async fn run_with_standby(
     config: AgentConfig,
     engine: AnyEngine,
     mut shutdown: Shutdown<'_>,
@@ -202,9 +202,10 @@ async fn wait_for_membership(
             request = requests.recv() => request,
             () = shutdown.as_mut() => None,
         };
-        let Some(StandbyRequest { command: action, reply }) = request else { return Ok(None) };
-        let StandbyCommand::InitOrJoin(params) = action else {
-            // Here and below, the reply fails only if the client has disconnected.
+        let Some(StandbyRequest { command, reply }) = request else { return Ok(None) };
+        let StandbyCommand::InitOrJoin(params) = command else {
+            // The command is `Stop`, so there is no node id to return. Here and below, sending the
+            // reply fails only if the client has disconnected.
             let _ = reply.send(Ok(NodeId::from_u128(0)));
             return Ok(None);
         };

@@ -30,7 +30,8 @@ pub struct Outbox {
     /// Writes that are not yet known to be durable. An entry stays until all earlier entries are
     /// done too.
     outstanding: BTreeMap<PersistId, OutstandingWrite>,
-    last: u64,
+    /// The id of the most recent write.
+    last_id: u64,
     /// The time and id of the scheduled retry.
     retry: Option<(MonoTime, PersistId)>,
     /// The id of the retry that replaces a failed write, and the error message.
@@ -57,8 +58,8 @@ pub enum GatedOutput {
 impl Outbox {
     /// Issues a disk write. All effects pushed afterwards wait for it.
     pub fn persist(&mut self, writes: Writes) -> PersistId {
-        self.last += 1;
-        let id = PersistId(self.last);
+        self.last_id += 1;
+        let id = PersistId(self.last_id);
         // While a retry is scheduled, later writes are merged into it so that none is applied
         // before it.
         if let Some((at, retry_id)) = self.retry {
@@ -103,8 +104,8 @@ impl Outbox {
     }
 
     /// Returns true if the effect may proceed while the disk is failing. Containers must still
-    /// restart and stop, and the agent must be able to exit. Only image pulls and a task's first
-    /// container wait for the record that caused them.
+    /// restart and stop, and the agent must be able to exit. Among engine operations, only image
+    /// pulls and the creation of a task's first container wait for the disk.
     fn bypasses_failing_disk(effect: &Effect) -> bool {
         match effect {
             Effect::Engine { operation: EngineOp::Create(plan), .. } => plan.attempt > 0,
@@ -122,7 +123,7 @@ impl Outbox {
                 self.ready.push_back(effect)
             }
             (last, output) => {
-                let waits_for = last.map_or(PersistId(self.last), |(id, _)| *id);
+                let waits_for = last.map_or(PersistId(self.last_id), |(id, _)| *id);
                 self.gated.push_back((waits_for, output));
                 if self.gated.len() > MAX_GATED_EFFECTS {
                     self.gated.pop_front();
@@ -138,7 +139,7 @@ impl Outbox {
 
     /// Returns the id of the most recent write.
     pub fn last_persist(&self) -> PersistId {
-        PersistId(self.last)
+        PersistId(self.last_id)
     }
 
     /// Returns the number of outputs that are held back.
@@ -172,8 +173,8 @@ impl Outbox {
         let entries = self.outstanding.split_off(&id);
         let first_id = entries.values().next().map_or(id, |o| o.from);
         let merged = last_write_per_key(entries.into_values().flat_map(|o| o.writes));
-        self.last += 1;
-        let retry_id = PersistId(self.last);
+        self.last_id += 1;
+        let retry_id = PersistId(self.last_id);
         self.disk_error = Some((retry_id, reason));
         self.outstanding.insert(retry_id, OutstandingWrite { from: first_id, writes: merged, done: false });
         for (waits_for, _) in self.gated.iter_mut().filter(|(waits_for, _)| *waits_for >= id) {

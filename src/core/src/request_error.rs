@@ -221,7 +221,7 @@ impl RequestError {
     }
 }
 
-/// Docker words the error for a duplicate network differently.
+/// Returns the text before the name in an "already exists" error. Docker adds it only for networks.
 fn name_prefix(kind: &ResourceKind) -> &'static str {
     if *kind == ResourceKind::Network { "with name " } else { "" }
 }

@@ -127,8 +127,8 @@ impl TraceRecorder {
     }
 
     /// Returns the entry for an effect, if invariant checkers need one.
-    pub fn on_effect(&mut self, output: &Effect, now: Now) -> Option<TraceEntry> {
-        let event = match output {
+    pub fn on_effect(&mut self, effect: &Effect, now: Now) -> Option<TraceEntry> {
+        let event = match effect {
             Effect::Publish { version, table } => {
                 let tasks =
                     table.ports.values().flat_map(|backends| backends.iter()).map(|backend| backend.task).collect();

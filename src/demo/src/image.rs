@@ -2,8 +2,8 @@
 //!
 //! One layer holds the binary and its libraries. Four image configurations share it, one per
 //! variant. The image names use an unusable registry (`localhost:1`), so the engine can never pull
-//! a third-party image in their place. All images and containers carry [`LABEL`] and are removed
-//! when the demo ends.
+//! a third-party image in their place. All images and containers carry the label `peer.demo` and
+//! are removed when the demo ends.
 
 use super::archive::append_file;
 use super::greeter::{Greeter, PORT};

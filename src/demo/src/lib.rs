@@ -110,7 +110,7 @@ impl DemoCluster {
                 .query(|core| {
                     let ready = |n: &peer_core::view::NodeView| {
                         n.liveness == peer_model::node::Liveness::Alive
-                            && n.description.as_ref().is_some_and(|f| f.engine == peer_model::node::EngineState::Ready)
+                            && n.description.as_ref().is_some_and(|d| d.engine == peer_model::node::EngineState::Ready)
                     };
                     (core.query().nodes().iter().filter(|n| ready(n)).count(), core.query().cluster().leader.is_some())
                 })

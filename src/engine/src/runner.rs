@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
-/// Starts and removals are the most expensive operations. Creates have a separate limit, because
-/// populating volumes can take minutes.
+/// Starts and removals share a limit, because they are the most expensive operations. Creates have
+/// a separate limit, because populating volumes can take minutes.
 const MAX_CONCURRENT_STARTS_AND_REMOVALS: usize = 16;
 const MAX_CONCURRENT_CREATES: usize = 16;
 /// Most pulls only wait for another pull of the same image. The driver limits the actual downloads.
@@ -30,7 +30,8 @@ const MAX_CONCURRENT_PROBES: usize = 256;
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Submits operations to the runner. Use the cancellation token, not drop, to abort them.
+/// Handle for submitting operations to the runner. Dropping it does not abort them. Cancelling the
+/// token passed to [`spawn`] does.
 #[derive(Clone)]
 pub struct EngineHandle {
     queue: mpsc::UnboundedSender<(OpId, EngineOp, Span)>,

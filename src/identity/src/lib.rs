@@ -72,7 +72,7 @@ pub enum IdentityError {
     InvalidPart {
         /// The invalid certificate or key.
         part: IdentityPart,
-        /// The problem, worded to follow the part's name.
+        /// The problem, as text that follows the part's name in the message.
         reason: String,
     },
     /// A joining node requested an id that is not derived from its key.

@@ -44,7 +44,7 @@ impl ConnectionLimiter {
     }
 
     /// Acquires a slot, and evicts another connection if necessary. Returns `None` if all slots are
-    /// in use and no source has reached [`EVICTION_THRESHOLD`].
+    /// in use and no source holds enough of them to count as a flood.
     pub fn try_acquire(self: &Arc<Self>, source: IpAddr) -> Option<ConnectionSlot> {
         let source = source_network(source);
         let mut slots = self.slots();

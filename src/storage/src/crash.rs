@@ -164,9 +164,9 @@ fn completed_writes_survive_power_loss() {
         // Several runs on one file, each ended by a power loss. Some lose power during the repair
         // of the previous run.
         for run in 0..4 {
-            let floor = number;
+            let previous_number = number;
             disk.state().power_loss_after = Some(rng.random_range(0..40));
-            let mut done = floor;
+            let mut done = previous_number;
             if let Ok(database) = disk.open() {
                 drop(database);
                 if let Ok(database) = disk.open() {
@@ -191,7 +191,7 @@ fn completed_writes_survive_power_loss() {
                         })
                         .collect();
                     assert!(reported.is_sorted(), "seed {seed}");
-                    done = reported.last().copied().unwrap_or(floor);
+                    done = reported.last().copied().unwrap_or(previous_number);
                 }
             }
             power_losses += u32::from(disk.state().power_loss_after == Some(0));

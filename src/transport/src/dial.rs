@@ -53,7 +53,7 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
         Ok((conn, instance))
     };
     let port_closed = async {
-        port_probe::resolve_if_closed(addr).await;
+        port_probe::complete_if_closed(addr).await;
         Err(ConnectFailure::PortClosed)
     };
     let outcome = async {

@@ -210,7 +210,7 @@ async fn exchange(addr: SocketAddr, token: &Token, request: &JoinRequest) -> Res
     let connected = async {
         tokio::select! {
             result = connecting => result.map_err(|e| to_join_error(addr, close_reason::classify(&e))),
-            () = port_probe::resolve_if_closed(addr) => Err(no_response("nothing listens at that port".to_owned())),
+            () = port_probe::complete_if_closed(addr) => Err(no_response("nothing listens at that port".to_owned())),
         }
     };
     let conn = timeout(CONNECT_TIMEOUT, connected)

@@ -136,7 +136,8 @@ pub enum NetEvent {
         /// The remote node.
         node: NodeId,
     },
-    /// A node's host reported that the agent's port is closed. Sent for every such connection attempt.
+    /// A node's host reported that the agent's port is closed. Sent for every dial that fails in
+    /// this way.
     PortClosed {
         /// The node whose agent is not running.
         node: NodeId,

@@ -30,7 +30,7 @@ pub async fn is_closed(addr: SocketAddr) -> bool {
 }
 
 /// Probes the port once. Completes if it is closed, and never completes otherwise.
-pub async fn resolve_if_closed(addr: SocketAddr) {
+pub async fn complete_if_closed(addr: SocketAddr) {
     if !is_closed(addr).await {
         std::future::pending::<()>().await;
     }

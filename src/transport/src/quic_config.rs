@@ -59,7 +59,8 @@ pub fn join_client(timing: &Timing) -> TransportConfig {
 pub fn raise_to_member_limits(conn: &Connection) {
     conn.set_max_concurrent_uni_streams(MEMBER_UNI_STREAMS);
     conn.set_max_concurrent_bi_streams(MEMBER_BI_STREAMS);
-    // Limit only each stream, so that stalled tunnels cannot block messages.
+    // Limit each stream but not the whole connection, so that stalled tunnels cannot block
+    // messages.
     conn.set_receive_window(VarInt::MAX);
 }
 

@@ -377,8 +377,8 @@ impl NetState {
         self.tasks.spawn(recv::run(self.clone(), link));
     }
 
-    /// Removes a closed link. Reports if it was the peer's last link, or if the peer closed it
-    /// because this node was removed.
+    /// Removes a closed link. Emits an event if it was the peer's last link, or if the peer closed
+    /// it because this node was removed.
     pub fn unregister(&self, link: &Link) {
         let mut peer_table = self.peer_table();
         let Some(peer) = peer_table.peers.get_mut(&link.node) else { return };

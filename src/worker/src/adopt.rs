@@ -35,8 +35,8 @@ impl TaskMachine {
         self.step = match (self.status.phase, current) {
             (phase, _) if phase >= TaskPhase::Complete => self.adopt_ended_attempt(ctx),
             (TaskPhase::Running, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => Step::Serve,
-            // The task has no assignment, so the running container is the only available
-            // information.
+            // Without an assignment, readiness cannot be checked. Assume that the container is
+            // serving.
             (_, Some(ContainerState::Running { .. })) if self.assignment.is_none() => Step::Serve,
             (_, _) if self.assignment.is_none() => Step::Ended,
             (_, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => {

@@ -36,7 +36,7 @@ impl Worker {
     /// Returns the permit requests to send to the leader, for every task that may be running or is
     /// waiting to start.
     ///
-    /// A task that is not reported as holding a permit releases it.
+    /// Omitting a task, or reporting that it is not running, releases its permit.
     pub fn permit_requests(&mut self, now: MonoTime) -> Vec<PermitRequest> {
         self.tasks_changed = false;
         let mut requests = Vec::new();

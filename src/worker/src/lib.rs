@@ -20,9 +20,9 @@
 //! routing.
 //!
 //! `state_machine` drives one task, with `attempt`, `restart` and `stop` for the stages of its
-//! life. `engine_ops` tracks engine operations, and `status` reports the results. `adopt` takes
-//! over existing containers. `container_config` and `named_resources` prepare new ones. `fencing`
-//! implements at-most-once tasks.
+//! lifecycle. `engine_ops` tracks engine operations, and `status` reports the results. `adopt`
+//! takes over existing containers. `container_config` and `named_resources` prepare new ones.
+//! `fencing` implements at-most-once tasks.
 
 mod adopt;
 mod attempt;
@@ -183,8 +183,8 @@ struct TaskContext<'a> {
 static NO_CONTAINERS: BTreeMap<u32, ObservedContainer> = BTreeMap::new();
 
 impl Worker {
-    /// Creates a worker with no tasks. `first_op_id` must be greater than every operation id used
-    /// by earlier generations of the agent.
+    /// Creates a worker with no tasks. Operation ids start at `first_op_id`, which must exceed
+    /// every id whose result may still arrive from an earlier worker.
     pub fn new(owner: ContainerOwner, hostname: String, first_op_id: u64, now: MonoTime) -> Self {
         Self {
             node: LocalNode { owner, hostname, os: String::new(), arch: String::new() },

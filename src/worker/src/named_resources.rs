@@ -1,6 +1,6 @@
 //! Allocation of named generic resources, such as `gpu=UUID1`, to this node's tasks.
 //!
-//! The leader only counts these resources. The worker chooses the names.
+//! The scheduler only counts these resources. The worker chooses the names.
 //!
 //! Invariant: two tasks that may be running never share a name. A stop-first successor is created
 //! with its predecessor's names if no others are free. The names are stored in a container label,

@@ -23,7 +23,7 @@ use std::time::Duration;
 const START_OP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of the create operation, which is slow if a volume must be populated. When the operation
 /// is repeated, the engine driver waits for the container that is still being created.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
+const CREATE_OP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Extra time, beyond a probe's own timeout, before its response counts as lost.
 const PROBE_SLACK: Duration = Duration::from_secs(5);
 /// Maximum duration of one probe, so that a lost response does not use up the attempt's start
@@ -301,7 +301,7 @@ impl TaskMachine {
 
     /// Handles a new container listing.
     pub fn handle_listing(&mut self, ctx: &mut TaskContext<'_>) {
-        if self.await_listing_after.is_some_and(|at| ctx.listing_count > at) {
+        if self.await_listing_after.is_some_and(|count| ctx.listing_count > count) {
             self.await_listing_after = None;
         }
         self.removed_containers.clear();
@@ -368,7 +368,7 @@ impl TaskMachine {
             }
             _ => (None, None),
         };
-        let op_deadline = self.pending_op.as_ref().map(|f| f.deadline);
+        let op_deadline = self.pending_op.as_ref().map(|pending| pending.deadline);
         let times = [
             op_deadline,
             self.backoff_until,
@@ -462,7 +462,7 @@ impl TaskMachine {
                 let config = build_container_config(assignment, &spec, self.status.attempt, ctx.node, &named_resources);
                 self.attempt.exists = true;
                 self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
-                self.send_op(OpKind::Create, EngineOp::Create(Box::new(config)), CREATE_TIMEOUT, ctx);
+                self.send_op(OpKind::Create, EngineOp::Create(Box::new(config)), CREATE_OP_TIMEOUT, ctx);
                 return false;
             }
         }
@@ -592,12 +592,12 @@ impl TaskMachine {
         }
         let Some(name) = self.container_name(ctx).filter(|_| self.backoff_until.is_none()) else { return false };
         let remaining = deadline.since(ctx.now.mono);
-        let first = remaining >= START_TIMEOUT;
-        if !first {
+        let is_first_probe = remaining >= START_TIMEOUT;
+        if !is_first_probe {
             self.record_container(ctx);
             self.status.message = format!("waiting for port {port}");
         }
-        let timeout = remaining.min(if first { FIRST_PROBE_DURATION } else { MAX_PROBE_DURATION });
+        let timeout = remaining.min(if is_first_probe { FIRST_PROBE_DURATION } else { MAX_PROBE_DURATION });
         self.send_op(OpKind::Probe, EngineOp::Probe { name, port, timeout }, timeout + PROBE_SLACK, ctx);
         false
     }

@@ -25,7 +25,8 @@ pub struct Members {
     /// nodes never see a number that a crash could reuse.
     generation_persist: PersistId,
     removed: BTreeSet<NodeId>,
-    /// Members that rejected this node as removed. Each of them has stored the removal record.
+    /// Members that rejected this node because it was removed from the cluster. Each of them has
+    /// stored the removal record.
     rejected_by: BTreeSet<NodeId>,
     /// True if another node was removed since the last [`Effect::Ban`].
     ban_due: bool,
@@ -86,7 +87,7 @@ impl Members {
         all
     }
 
-    /// Returns true unless the node is down. A node whose agent was stopped gracefully counts,
+    /// Returns true unless the node is down. A node whose agent was stopped gracefully is present,
     /// because its containers keep running.
     pub fn is_present(&self, node: NodeId) -> bool {
         node == self.me || self.detector.member(node).is_some_and(|m| m.liveness != Liveness::Down)
@@ -188,7 +189,7 @@ impl Members {
         is_trusted
     }
 
-    /// Returns true if the member has rejected this node as removed.
+    /// Returns true if the member has reported that this node was removed.
     pub fn was_rejected_by(&self, node: NodeId) -> bool {
         self.rejected_by.contains(&node)
     }

@@ -46,8 +46,8 @@ impl ClusterState {
         self.members.has_quorum(self.lease.voter_set())
     }
 
-    /// Returns the leader as far as this node knows. Uses its own lease grant, or else the term of
-    /// the voter set record.
+    /// Returns the leader as far as this node knows. This is the node to which it has granted the
+    /// lease, or else the leader that wrote the voter set record.
     pub fn leader(&self, now: MonoTime) -> Option<(NodeId, Term)> {
         let recorded = || match self.store.record(&Key::VoterSet) {
             Some(record) if record.stamp.term != Term::ZERO => Some((record.stamp.term.node, record.stamp.term)),

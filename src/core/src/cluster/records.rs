@@ -70,8 +70,8 @@ impl StoreExt for Store {
     fn effective_revision(&self, service: &Service) -> RevisionId {
         let rollout = self.rollout(service.id).filter(|r| r.to == service.current);
         let target = rollout.map(|r| r.target(service.rolled_back));
-        // Another node may have deleted the rollback target. See
-        // `ServicePlan::pause_if_rollback_target_missing`.
+        // Another node may have deleted the rollback target. See `pause_if_rollback_target_missing`
+        // in `peer-orchestrator`.
         target.filter(|target| self.revision(service.id, *target).is_some()).unwrap_or(service.current)
     }
 

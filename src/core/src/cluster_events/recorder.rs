@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Maximum number of queued events. When the queue is full, the oldest event is dropped.
 const MAX_QUEUED_EVENTS: usize = 4_096;
 
-/// The names of the attributes that carry an old and a new value.
+// The names of the attributes that carry an old and a new value.
 const AVAILABILITY: [&str; 2] = ["availability.old", "availability.new"];
 const STATE: [&str; 2] = ["state.old", "state.new"];
 const REPLICAS: [&str; 2] = ["replicas.old", "replicas.new"];
@@ -44,8 +44,8 @@ pub struct EventRecorder {
     objects: BTreeMap<(ObjectKind, ObjectId), (String, Hlc)>,
     /// The term of the voter set record that the previous generation persisted.
     boot_term: Term,
-    /// True once another node has reported a leader in a term other than `boot_term`. Every later
-    /// change of leader produces an event.
+    /// True once another node has been seen as the leader in a term other than `boot_term`. Every
+    /// later change of leader produces an event.
     leader_known: bool,
     leader: Option<(NodeId, Term)>,
     /// Since when `leader` has held the lease.
@@ -131,14 +131,14 @@ impl EventRecorder {
         // Key order puts nodes before services and services before tasks, so an event refers only
         // to objects that were already reported. A rollout advances, pauses or ends because of its
         // tasks, so those events come last.
-        let sorts_first = |key: &Key| match key {
+        let is_reported_first = |key: &Key| match key {
             Key::Rollout(id) => cluster
                 .store
                 .rollout(*id)
                 .is_some_and(|rollout| self.rollouts.get(id).is_none_or(|old| old.started != rollout.started)),
             _ => true,
         };
-        let (first, later): (Vec<Key>, Vec<Key>) = changed_keys.into_iter().partition(sorts_first);
+        let (first, later): (Vec<Key>, Vec<Key>) = changed_keys.into_iter().partition(is_reported_first);
         for key in first.into_iter().chain(later) {
             let is_new = cluster.store.record(&key).is_none_or(|record| record.stamp.hlc > self.started_at);
             let events = match key {

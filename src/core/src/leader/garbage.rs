@@ -14,8 +14,8 @@ use std::time::Duration;
 /// override the removal and refer to one of them.
 const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
 
-/// Deletes unreferenced records: rollouts and revisions of removed services, revisions beyond
-/// the history limit, and statuses of removed tasks.
+/// Appends the deletions of unreferenced records to a plan's writes: rollouts and revisions of
+/// removed services, revisions beyond the history limit, and statuses of removed tasks.
 pub fn collect(
     store: &Store,
     decisions: &mut Vec<(Key, Option<Value>)>,

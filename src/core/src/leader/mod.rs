@@ -52,7 +52,7 @@ pub struct Step {
 }
 
 impl Leader {
-    /// Takes up the role after this node has acquired the lease.
+    /// Starts the leader's work after this node has acquired the lease.
     pub fn start(
         &mut self,
         term: Term,
@@ -80,7 +80,7 @@ impl Leader {
         }));
     }
 
-    /// Gives up the role after the lease was lost.
+    /// Stops the leader's work after the lease was lost.
     pub fn stop(&mut self, term: Term, lease: &mut Lease, outbox: &mut Outbox) {
         outbox.notice(Notice::LeaseLost { term: term.round });
         self.state = None;
@@ -154,7 +154,7 @@ impl Leader {
     }
 
     /// Blocks further changes of the voter set until a majority has all current records. Called
-    /// when the voter set changes or this node starts to lead it.
+    /// whenever a voter set is committed, including the first one of a term.
     pub fn reset_baseline(&mut self, store: &Store, lease: &mut Lease) {
         if let Some(state) = &mut self.state {
             state.voter_sync.reset_baseline(store);

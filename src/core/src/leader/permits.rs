@@ -117,8 +117,8 @@ fn decide(
     let spec = |other: &Task| cluster.specs.get(other.revision).unwrap_or(own_spec).clone();
     let maybe_running: Vec<(TaskId, MonoTime)> =
         others.iter().filter_map(|t| Some((t.id, permits.may_run_until(t, &spec(t), now.mono)?))).collect();
-    // An unexpired permit proves that no other task of the slot has received one, unless this
-    // leader granted it.
+    // While this task's permit is valid, no earlier leader can have granted one to another task of
+    // the slot. Only this leader's own grants need to be checked.
     let is_exclusive = request.permit_valid && !maybe_running.iter().any(|(other, _)| permits.is_granted(*other));
     if !is_exclusive {
         if let Some(until) = maybe_running.iter().map(|(_, until)| *until).max() {

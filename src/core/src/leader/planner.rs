@@ -176,10 +176,10 @@ fn log_rollout_state(rollout: &Rollout, store: &Store, outbox: &mut Outbox) {
 }
 
 fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
-    let live = cluster.members.liveness();
+    let liveness_by_node = cluster.members.liveness();
     let info = |id: NodeId| {
         let description = cluster.store.description(id)?.clone();
-        let liveness = live.get(&id).copied().unwrap_or(Liveness::Down);
+        let liveness = liveness_by_node.get(&id).copied().unwrap_or(Liveness::Down);
         Some((id, NodeInfo { id, description, spec: cluster.store.node_spec(id), liveness }))
     };
     cluster.store.nodes().into_iter().filter_map(info).collect()

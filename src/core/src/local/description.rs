@@ -106,7 +106,7 @@ impl LocalDescription {
         let old = &self.description.blocked_ports;
         let blocked = ports.iter().filter(|(port, reason)| old.get(*port) != Some(*reason));
         let blocked = blocked.map(|(port, reason)| format!("{} can't be opened here: {reason}", describe(*port)));
-        // A port that is no longer published was not opened, so it is not reported.
+        // A port also leaves the list when it is no longer published. Do not report it as open.
         let open = old.keys().filter(|port| !ports.contains_key(*port)).filter_map(|port| describe_published(*port));
         let open = open.map(|port| format!("{port} is open now"));
         blocked.chain(open).for_each(|text| outbox.warn(text));

@@ -113,7 +113,9 @@ mod tests {
             allocator.allocate(task(n), WEB);
             allocator.allocate(task(n), WEB);
         }
-        let ports = |d: &NodePortAllocator, n| d.ports_of(task(n), &[WEB]).iter().map(|d| d.port).collect::<Vec<_>>();
+        let ports = |allocator: &NodePortAllocator, n| {
+            allocator.ports_of(task(n), &[WEB]).iter().map(|p| p.port).collect::<Vec<_>>()
+        };
         assert_eq!([1, 2, 3, 4].map(|n| ports(&allocator, n)[0]), [64_998, 64_999, 61_000, 61_001]);
         allocator.release(task(2));
         allocator.allocate(task(5), WEB);

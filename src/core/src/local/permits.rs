@@ -37,9 +37,10 @@ pub struct PermitClient {
     last_request: Vec<PermitRequest>,
     /// The numbers and send times of recent requests.
     sent: VecDeque<(u64, MonoTime)>,
-    /// For each task, the latest request that reported no permit for it. A response to an earlier
-    /// request grants the task nothing.
+    /// For each task, the number of the latest request that reported no permit for it. A response
+    /// to an earlier request grants the task nothing.
     floors: BTreeMap<TaskId, u64>,
+    /// True if the leader has responded to the latest request.
     answered: bool,
     next_request_at: Option<MonoTime>,
 }

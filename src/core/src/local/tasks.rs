@@ -168,8 +168,7 @@ impl LocalTasks {
         if self.unwritten_statuses.is_empty() {
             return;
         }
-        // Only the latest status of each task is needed. No other node has seen the intermediate
-        // ones.
+        // Write only the latest status of each task, because it would overwrite the earlier ones.
         let latest: BTreeMap<TaskId, TaskStatus> =
             self.unwritten_statuses.drain(..).map(|status| (status.task, status)).collect();
         let latest: Vec<TaskStatus> =

@@ -69,11 +69,11 @@ impl<'a> Query<'a> {
 
     /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
     pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
-        let mut count = TaskCounts::default();
+        let mut counts = TaskCounts::default();
         for task in self.cluster.store.tasks().filter(|t| t.service == id) {
-            self.count_task(&mut count, task);
+            self.count_task(&mut counts, task);
         }
-        self.service_view(self.cluster.store.service(id)?, &count)
+        self.service_view(self.cluster.store.service(id)?, &counts)
     }
 
     fn count_task(&self, counts: &mut TaskCounts, task: &Task) {
@@ -101,12 +101,12 @@ impl<'a> Query<'a> {
     /// never stale.
     fn stale_reason(&self, task: &Task) -> Option<String> {
         let node = task.node.filter(|node| !self.cluster.members.is_present(*node))?;
-        let over = self.cluster.store.status_of(task).is_some_and(TaskStatus::has_ended);
-        (!over).then(|| format!("node {} is down", self.cluster.store.hostname(node)))
+        let has_ended = self.cluster.store.status_of(task).is_some_and(TaskStatus::has_ended);
+        (!has_ended).then(|| format!("node {} is down", self.cluster.store.hostname(node)))
     }
 
     /// Builds a service's view. Returns `None` until the revision's record has arrived.
-    fn service_view(&self, service: &Service, count: &TaskCounts) -> Option<ServiceView> {
+    fn service_view(&self, service: &Service, counts: &TaskCounts) -> Option<ServiceView> {
         let effective = self.cluster.store.effective_revision(service);
         let revision = self.cluster.store.revision(service.id, effective)?;
         let spec = match self.cluster.specs.get(effective) {
@@ -115,9 +115,9 @@ impl<'a> Query<'a> {
         };
         let record = self.cluster.store.record(&Key::Service(service.id))?;
         let mut rollout = self.cluster.store.rollout(service.id).filter(|r| r.to == service.current).cloned();
-        if let Some(rollout) = rollout.as_mut().filter(|r| r.state.is_active() && !count.unscheduled_reason.is_empty())
+        if let Some(rollout) = rollout.as_mut().filter(|r| r.state.is_active() && !counts.unscheduled_reason.is_empty())
         {
-            rollout.message = format!("{}; waiting: {}", rollout.message, count.unscheduled_reason);
+            rollout.message = format!("{}; waiting: {}", rollout.message, counts.unscheduled_reason);
         }
         let previous = service.previous.and_then(|p| self.cluster.store.revision(service.id, p));
         let pending = self.pending_note(record);
@@ -127,14 +127,14 @@ impl<'a> Query<'a> {
             spec_json: revision.spec_json.clone(),
             previous_json: previous.map(|r| r.spec_json.clone()),
             rollout,
-            running: count.running,
+            running: counts.running,
             desired: match spec.mode {
                 Mode::Replicated(replicas) => replicas,
                 Mode::ReplicatedJob { concurrent, .. } => concurrent,
-                Mode::Global => count.desired,
-                Mode::GlobalJob => count.unfinished,
+                Mode::Global => counts.desired,
+                Mode::GlobalJob => counts.unfinished,
             },
-            completed: if spec.mode.is_job() { count.completed_of(effective) } else { 0 },
+            completed: if spec.mode.is_job() { counts.completed_of(effective) } else { 0 },
             spec,
             awaits_quorum: pending.is_some() && !self.cluster.has_quorum(),
             pending,
@@ -143,9 +143,9 @@ impl<'a> Query<'a> {
         })
     }
 
-    /// Returns the "pending" note for a write that a majority of the voters is not known to have.
-    /// Returns `None` for writes from before this agent started, because their acknowledgements are
-    /// unknown.
+    /// Returns the "pending" note for a record, unless a majority of the voters is known to have
+    /// it. Returns `None` for writes from before this agent started, because their acknowledgements
+    /// are unknown.
     fn pending_note(&self, record: &Record) -> Option<PendingNote> {
         let (author, seq) = (record.stamp.author, record.seq);
         if record.stamp.hlc.wall() < self.changes.started() {
@@ -290,7 +290,7 @@ impl<'a> Query<'a> {
 
     /// Returns all nodes that have not been removed.
     pub fn nodes(&self) -> Vec<NodeView> {
-        let live = self.cluster.members.liveness();
+        let liveness_by_node = self.cluster.members.liveness();
         let leader = self.cluster.leader(self.now.mono).map(|(node, _)| node);
         let last_seen: BTreeMap<NodeId, WallTime> = self
             .cluster
@@ -304,7 +304,7 @@ impl<'a> Query<'a> {
             description: self.cluster.store.description(id).cloned(),
             spec: self.cluster.store.node_spec(id),
             index: self.cluster.store.index(&Key::NodeSpec(id)).unwrap_or_default(),
-            liveness: live.get(&id).copied().unwrap_or(Liveness::Down),
+            liveness: liveness_by_node.get(&id).copied().unwrap_or(Liveness::Down),
             last_seen: last_seen.get(&id).copied(),
             is_self: id == self.cluster.me(),
             is_leader: leader == Some(id),

@@ -38,7 +38,7 @@ pub struct ServiceView {
     pub desired: u32,
     /// For a job, the number of slots or nodes that have completed the current run successfully.
     pub completed: u32,
-    /// Set while a majority of the voters is not known to have the last write.
+    /// Set until a majority of the voters is known to have the last write.
     pub pending: Option<PendingNote>,
     /// True if the last write is pending and there is no quorum to apply it.
     pub awaits_quorum: bool,
@@ -191,8 +191,8 @@ pub struct ClusterView {
     pub local_tasks: Vec<TaskId>,
 }
 
-/// How far a write has spread that a majority of the voters is not known to have. Displays as
-/// "pending: held by 1 of 5 nodes".
+/// The replication progress of a write that a majority of the voters has not acknowledged. Displays
+/// as "pending: held by 1 of 5 nodes".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingNote {
     /// The number of nodes that are known to have the write.

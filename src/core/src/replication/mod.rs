@@ -38,9 +38,9 @@ impl Replication {
     }
 }
 
-/// Drops forged records and version claims in this generation's log. Only this process writes
-/// to that log, so an entry beyond its last write must be forged. The logs of earlier
-/// generations cannot be checked, because the disk may have been restored from a snapshot.
+/// Drops received records and version vector entries that are forged in this generation's log. Only
+/// this process writes to that log, so an entry beyond its last write must be forged. The logs of
+/// earlier generations cannot be checked, because the disk may have been restored from a snapshot.
 pub fn drop_forged_records(
     from: NodeId,
     records: &mut Vec<Record>,

@@ -27,7 +27,7 @@ use write::ValidatedWrite;
 
 /// Checks a request and returns the write that carries it out.
 ///
-/// Changes no record. `cluster` is mutable only to load specs and to draw the timestamps of new
+/// Changes no record. `cluster` is mutable only to load specs and to allocate the timestamps of new
 /// revisions, and `outbox` receives only warnings about invalid specs.
 pub fn validate(
     request: Request,

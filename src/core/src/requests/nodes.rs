@@ -46,9 +46,9 @@ pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<Validat
 /// Checks that a live majority of the voters remains if the node is removed. `--force` does not
 /// skip this check.
 ///
-/// A removed node never votes again, so removing a voter without such a majority could leave
-/// the cluster permanently without a leader. This also applies to a voter that is down, because
-/// it may be the one that returns.
+/// A removed node never votes again, so removing a voter without such a majority could leave the
+/// cluster permanently without a leader. This also applies to a voter that is down, because it may
+/// come back while the other failed voters do not.
 ///
 /// With two voters, neither can be removed: the leader is about to drop one of them and could
 /// stall at that moment. A sole voter can be removed, because another node inherits its vote.

@@ -21,7 +21,7 @@ const NO_QUORUM_WAIT: Duration = Duration::from_millis(60);
 /// voters get more time.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(25);
 
-/// The accepted requests that have not been replied to.
+/// The accepted requests that are waiting for their reply.
 pub struct PendingWrites {
     /// Detects a missing quorum before the failure detector does.
     pub quorum_probe: QuorumProbe,

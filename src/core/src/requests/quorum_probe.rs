@@ -24,7 +24,7 @@ pub struct QuorumProbe {
 }
 
 impl QuorumProbe {
-    /// Creates an estimate that gives a ping timeout of about `rtt` until the first measurement.
+    /// Creates a probe whose ping timeout is about `rtt` until the first measurement.
     pub fn with_initial_timeout(rtt: Duration) -> Self {
         Self { estimate: rtt / RTT_MULTIPLIER, measured_voter_set: None, sent_at: None }
     }

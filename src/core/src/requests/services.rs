@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// Turns changes of services into writes.
 pub struct ServiceValidator<'a> {
     cluster: ClusterId,
-    /// Mutable only to draw the timestamps of new revisions.
+    /// Mutable only to allocate the timestamps of new revisions.
     store: &'a mut Store,
     specs: &'a mut SpecCache,
     members: &'a Members,
@@ -70,14 +70,14 @@ impl<'a> ServiceValidator<'a> {
         Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings))
     }
 
-    /// Validates a service update. `created` is an object that is part of the same write.
+    /// Validates a service update. `new_object` is an object that the same write creates.
     pub fn update(
         &mut self,
         id: ServiceId,
         version: Option<Hlc>,
         spec_json: String,
         auth: Option<String>,
-        created: Option<ObjectId>,
+        new_object: Option<ObjectId>,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let mut service = self.find(id, version)?;
@@ -92,7 +92,7 @@ impl<'a> ServiceValidator<'a> {
         {
             return Err(RequestError::invalid_field("Mode", "service mode change is not allowed"));
         }
-        self.check_references(&spec, created)?;
+        self.check_references(&spec, new_object)?;
         service.ports = assign_ports(id, &spec.ports, &service.ports, self.store, self.members)?;
         service.updated = now.wall;
         let old = self.store.revision(id, effective);
@@ -101,19 +101,20 @@ impl<'a> ServiceValidator<'a> {
         warnings.retain(|warning| !old_warnings.iter().flatten().any(|old_warning| old_warning == warning));
         let auth = auth.or_else(|| old.and_then(|r| r.registry_auth.clone()));
         let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
-        let paused = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
+        let paused_or_rolled_back = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
         // A paused update never completed, so the rollback target is the revision that ran before
         // it.
         let last_working = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
         let last_working = last_working.filter(|from| self.store.revision(id, *from).is_some());
         // Unlike in Swarm, an update that changes nothing keeps the rollback target.
-        if !paused && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
+        if !paused_or_rolled_back && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
             return Ok(ValidatedWrite::new(id, Key::Service(id), self.rewrite_with_revision(service)).warn(warnings));
         }
         // New credentials alone create no revision, because they affect only future pulls. Compare
         // parsed specs, because the docker CLI re-encodes the JSON that it read.
         let old = old.cloned();
-        if let Some(old) = old.filter(|old| !paused && effective == service.current && old.registry_auth != auth)
+        if let Some(old) =
+            old.filter(|old| !paused_or_rolled_back && effective == service.current && old.registry_auth != auth)
             && self.spec(id, effective).as_deref() == Some(&spec)
         {
             let record = Revision { registry_auth: auth, ..old };
@@ -154,9 +155,9 @@ impl<'a> ServiceValidator<'a> {
         service.previous = Some(effective);
         service.rolled_back = true;
         service.updated = now.wall;
-        // Two cases need a new revision. For a job, each revision is one run. And after an
-        // automatic rollback the failed revision is still `current`, so returning to it starts a
-        // rollout, with its own failure count, only under a new id.
+        // Two cases need a new revision. The first is a job, because each revision is one run. The
+        // second is a return to the revision that an automatic rollback rejected. That revision is
+        // still `current`, so it needs a new id to start a rollout with its own failure count.
         let needs_new_revision = spec.mode.is_job() || target == service.current && target != effective;
         if let Some(old) = self.store.revision(id, target).filter(|_| needs_new_revision).cloned() {
             let revision = Revision { id: self.new_revision(id, now), created: now.wall, ..old };
@@ -228,11 +229,11 @@ impl<'a> ServiceValidator<'a> {
         users
     }
 
-    /// Checks that every object in the spec exists. `created` is an object that is part of the same
-    /// write.
-    fn check_references(&self, spec: &ServiceSpec, created: Option<ObjectId>) -> Result<(), RequestError> {
+    /// Checks that every object in the spec exists. `new_object` is an object that the same write
+    /// creates.
+    fn check_references(&self, spec: &ServiceSpec, new_object: Option<ObjectId>) -> Result<(), RequestError> {
         for file in &spec.task.container.files {
-            if created != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
+            if new_object != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
                 return Err(RequestError::ReferenceNotFound {
                     kind: file.kind,
                     name: file.name.clone(),

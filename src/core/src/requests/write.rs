@@ -22,7 +22,7 @@ pub struct ValidatedWrite {
     pub changes: Changes,
     /// Warnings for the client.
     pub warnings: Vec<Warning>,
-    /// Set if the request is carried out by other means than records.
+    /// Set if the request starts a local operation instead of writing records.
     pub action: Option<Action>,
 }
 

@@ -101,8 +101,8 @@ impl Routes {
         self.dirty.extend(store.tasks().filter(|t| t.node == Some(node)).map(|t| t.service));
     }
 
-    /// Marks the member list for recomputation. Needed periodically, because membership reports no
-    /// change when it learns of a member that is already down.
+    /// Marks the member list for recomputation. Must be called periodically, because the failure
+    /// detector reports no change when it adds a member that is already down.
     pub fn mark_members_dirty(&mut self) {
         self.members_dirty = true;
     }
@@ -181,8 +181,8 @@ impl Routes {
         }
         let port_conflicts = port_conflicts.clone();
         let logged = std::mem::replace(&mut self.port_conflicts, port_conflicts.clone());
-        for (key, first) in port_conflicts.iter().filter(|(key, first)| logged.get(*key) != Some(*first)) {
-            outbox.warn(port_conflict_message(*key, *first, store));
+        for (key, owner) in port_conflicts.iter().filter(|(key, owner)| logged.get(*key) != Some(*owner)) {
+            outbox.warn(port_conflict_message(*key, *owner, store));
         }
     }
 

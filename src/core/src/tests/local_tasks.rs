@@ -21,7 +21,7 @@ fn orphaned_container_is_stopped_after_grace_period() {
 }
 
 /// A leader deletes a status that it receives before the task
-/// (`netsim/seeds/a-status-before-its-task.toml`). Each log is replicated without gaps, so this
+/// (`netsim/seeds/status-arrives-before-task.toml`). Each log is replicated without gaps, so this
 /// needs a task and a status from different authors, and the task's author must fail before the
 /// next anti-entropy round. No simulator seed reaches this case.
 #[test]

@@ -231,7 +231,7 @@ enum Image {
 
 const AVAILABLE_IMAGES: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick and demo/job:1)";
 
-/// The reason why an image does not exist, in the words of the Docker Engine.
+/// The reason why an image does not exist, with the same text as the Docker Engine's error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum PullError {
     #[error("manifest for {name} not found: manifest unknown {AVAILABLE_IMAGES}")]

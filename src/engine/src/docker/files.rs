@@ -19,7 +19,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// Magic numbers of memory-backed file systems; see statfs(2).
+// Magic numbers of memory-backed file systems; see statfs(2).
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
 
@@ -59,7 +59,8 @@ enum UnusableDir {
 #[derive(Default)]
 pub(super) struct MountedFiles {
     base: OnceLock<Result<PathBuf, NoBaseDir>>,
-    swept: AtomicBool,
+    /// Set once [`MountedFiles::remove_orphans`] has run.
+    orphans_removed: AtomicBool,
     /// Held while directories are created or removed, because the node's directory is removed with
     /// its last container.
     dir_lock: Mutex<()>,
@@ -84,12 +85,12 @@ impl MountedFiles {
         }
         let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = self.base()?.join(owner.node.to_string()).join(name);
-        let describe_error = |error| MountError::CreateDir { dir: dir.clone(), error };
+        let create_dir_error = |error| MountError::CreateDir { dir: dir.clone(), error };
         match fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(describe_error(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(create_dir_error(error)),
             _ => {}
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(describe_error)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(create_dir_error)?;
         Ok(dir)
     }
 
@@ -115,7 +116,7 @@ impl MountedFiles {
     /// Removes the files of containers that were deleted while the agent was down. Runs once, on
     /// the first list, before the agent creates any container.
     pub fn remove_orphans(&self, owner: ContainerOwner, containers: &[ObservedContainer]) {
-        if self.swept.swap(true, Ordering::Relaxed) {
+        if self.orphans_removed.swap(true, Ordering::Relaxed) {
             return;
         }
         let Ok(base) = self.base() else { return };
@@ -265,12 +266,13 @@ mod tests {
     #[test]
     fn sealed_or_removed_secret_is_not_mounted() {
         let dir = tempfile::tempdir().unwrap();
-        let gone = write_planned_file(dir.path(), 0, &planned(FileContent::Removed)).unwrap_err().to_string();
-        assert_eq!(gone, "secret token was removed");
-        let unfilled = write_planned_file(dir.path(), 0, &planned(FileContent::TemplateError("no secret x".into())))
-            .unwrap_err()
-            .to_string();
-        assert_eq!(unfilled, "failed to expand the template in secret token: no secret x");
+        let removed_error = write_planned_file(dir.path(), 0, &planned(FileContent::Removed)).unwrap_err().to_string();
+        assert_eq!(removed_error, "secret token was removed");
+        let template_error =
+            write_planned_file(dir.path(), 0, &planned(FileContent::TemplateError("no secret x".into())))
+                .unwrap_err()
+                .to_string();
+        assert_eq!(template_error, "failed to expand the template in secret token: no secret x");
         assert!(
             write_planned_file(dir.path(), 0, &planned(FileContent::Encrypted(vec![1])))
                 .unwrap_err()

@@ -41,7 +41,7 @@ use tokio::time::{Instant, sleep, timeout};
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed beyond the grace period for the engine to stop a container.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
-/// Polling interval while a container is stopping or being removed.
+/// Polling interval while a container is being created, stopped or removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -320,12 +320,10 @@ impl Engine for DockerEngine {
             .collect();
         // Resources from the engine's `node-generic-resources` setting override those from labels.
         let resources = info.generic_resources.unwrap_or_default();
-        let generic = count_resources(&resources);
-        if !generic.is_empty() {
-            labels.insert(
-                generic_resources::RESOURCE_COUNTS_LABEL.to_owned(),
-                generic_resources::format_counts(&generic),
-            );
+        let counts = count_resources(&resources);
+        if !counts.is_empty() {
+            labels
+                .insert(generic_resources::RESOURCE_COUNTS_LABEL.to_owned(), generic_resources::format_counts(&counts));
         }
         let names = named_resources(&resources);
         if !names.is_empty() {

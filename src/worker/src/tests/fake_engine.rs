@@ -121,7 +121,7 @@ impl FakeEngine {
         }
         let (duration, probe_timeout) = match &operation {
             EngineOp::Pull { .. } => (*self.behaviour.pull.as_ref().unwrap_or(&OP_TIME), Duration::ZERO),
-            EngineOp::Probe { timeout: within, .. } => (OP_TIME, *within),
+            EngineOp::Probe { timeout, .. } => (OP_TIME, *timeout),
             EngineOp::List => (Duration::from_millis(1), Duration::ZERO),
             _ => (OP_TIME, Duration::ZERO),
         };
