@@ -17,7 +17,8 @@ pub struct Revision<S = ServiceSpec> {
     /// Whether the service was rolled back from this revision.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back_from: bool,
-    /// Whether this revision is a rollback target that is known to run.
+    /// Whether this revision is a safe rollback target: an unfinished rollout started from it, and
+    /// its tasks still run.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub fallback: bool,
     /// Whether the current revision directly replaced this one.

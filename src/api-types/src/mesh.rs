@@ -26,7 +26,7 @@ pub struct MeshPort {
     pub protocol: Protocol,
     /// The load-balancing options, as `KEY=VALUE,...`.
     pub options: String,
-    /// What forwards the traffic.
+    /// The component that forwards the traffic.
     pub path: ForwardingPath,
     /// The name of the service that owns the port.
     pub service: String,
@@ -38,11 +38,11 @@ pub struct MeshPort {
     pub open: u64,
     /// The number of retries on another replica.
     pub retries: u64,
-    /// The number of failures.
+    /// The number of clients that could not be served.
     pub failures: u64,
-    /// The number of bytes sent.
+    /// The number of bytes sent to replicas.
     pub sent_bytes: u64,
-    /// The number of bytes received.
+    /// The number of bytes received from replicas.
     pub received_bytes: u64,
     /// The tasks behind the port.
     #[serde(deserialize_with = "null_as_default")]
@@ -50,7 +50,7 @@ pub struct MeshPort {
 }
 
 string_enum! {
-    /// What forwards the traffic of a port.
+    /// The component that forwards the traffic of a port.
     pub enum ForwardingPath {
         /// The kernel. It counts only open connections.
         Kernel = "kernel",
@@ -83,7 +83,7 @@ pub struct MeshReplica {
     pub open: u64,
     /// The total number of connections.
     pub total: u64,
-    /// The number of failures.
+    /// The number of attempts that the task refused or did not respond to.
     pub failures: u64,
 }
 

@@ -185,9 +185,9 @@ lossless_struct! {
 lossless_struct! {
     /// The resource limits and reservations of a task.
     pub struct ResourceRequirements {
-        /// The most that a task may use.
+        /// The maximum that a task may use.
         pub limits: Option<Limit> = "Limits",
-        /// What the scheduler sets aside for a task.
+        /// The resources that the scheduler reserves for a task.
         pub reservations: Option<Resources> = "Reservations",
     }
 }
@@ -267,7 +267,7 @@ lossless_struct! {
         pub condition: Option<RestartCondition> = "Condition",
         /// The wait before a restart, in nanoseconds.
         pub delay: Option<u64> = "Delay",
-        /// The most restarts within `window`. Zero means no limit.
+        /// The maximum number of restarts within `window`. Zero means no limit.
         pub max_attempts: Option<u64> = "MaxAttempts",
         /// The period in which restarts are counted, in nanoseconds. Zero means no limit.
         pub window: Option<u64> = "Window",
@@ -293,7 +293,7 @@ lossless_struct! {
         pub constraints: Option<Vec<String>> = "Constraints",
         /// How tasks are spread, most important rule first.
         pub preferences: Option<Vec<PlacementPreference>> = "Preferences",
-        /// The most tasks on one node. Zero means no limit.
+        /// The maximum number of tasks on one node. Zero means no limit.
         pub max_replicas: Option<u64> = "MaxReplicas",
         /// The platforms that the image supports. An empty list allows all.
         pub platforms: Option<Vec<Platform>> = "Platforms",

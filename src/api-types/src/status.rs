@@ -25,7 +25,7 @@ pub struct ClusterStatus {
     pub quorum: bool,
     /// The leader, if there is one.
     pub leader: Option<LeaderSummary>,
-    /// A counter that increases whenever the voter set changes.
+    /// The epoch of the voter set. Only `peer cluster recover` increases it.
     pub voter_set_epoch: u32,
     /// The voters.
     #[serde(deserialize_with = "null_as_default")]

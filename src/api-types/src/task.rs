@@ -15,7 +15,7 @@ pub struct Task<S = TaskSpec> {
     /// The unique ID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The version to send with an update.
+    /// The version of the task. Clients cannot update a task.
     pub version: Version,
     /// The creation time, in RFC 3339 format.
     pub created_at: String,

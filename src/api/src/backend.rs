@@ -39,8 +39,8 @@ impl SnapshotScope {
 pub struct Snapshot {
     /// All services. Empty unless requested.
     pub services: Vec<ServiceView>,
-    /// The result of [`peer_core::Query::pending_changes`], as (change, reason) pairs. Empty unless services
-    /// were requested.
+    /// The result of [`peer_core::Query::pending_changes`], as (description, progress) pairs. Empty
+    /// unless services were requested.
     pub pending: Vec<(String, peer_core::view::PendingNote)>,
     /// All tasks. Empty unless requested.
     pub tasks: Vec<TaskView>,

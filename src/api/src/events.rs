@@ -1,7 +1,7 @@
 //! In-memory log of the recent cluster events that this node observed.
 //!
-//! The core's `EventRecorder` produces the events. `/events` and the dashboard read them, and `peer
-//! events` and `peer top` use `/events`.
+//! The core's `EventRecorder` produces the events. The dashboard and the `/events` endpoint read
+//! them. `peer events` and `peer top` use that endpoint.
 //!
 //! Invariants: the log is bounded, a listener never slows down the agent, and a slow listener
 //! receives the number of events that it missed.
@@ -28,7 +28,7 @@ pub struct RecordedEvent {
 }
 
 impl RecordedEvent {
-    /// Returns the event as Docker's `Message`.
+    /// Returns the event in the format of Docker's `/events`.
     fn to_api(&self) -> Event {
         let ClusterEvent { kind, action, id, attributes, .. } = &self.cluster_event;
         let attributes = attributes.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();

@@ -81,11 +81,11 @@ impl Filters {
 
     /// Returns whether `labels` satisfies all values of `key`. A value is either `name` or
     /// `name=value`.
-    pub fn matches_labels(&self, key: &str, matches_labels: &BTreeMap<String, String>) -> bool {
+    pub fn matches_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         let matches = |selector: &String| match selector.split_once('=') {
-            Some((name, value)) if !value.is_empty() => matches_labels.get(name).is_some_and(|actual| actual == value),
-            Some((name, _)) => matches_labels.contains_key(name),
-            None => matches_labels.contains_key(selector),
+            Some((name, value)) if !value.is_empty() => labels.get(name).is_some_and(|actual| actual == value),
+            Some((name, _)) => labels.contains_key(name),
+            None => labels.contains_key(selector),
         };
         self.values(key).is_none_or(|values| values.iter().all(matches))
     }

@@ -2,8 +2,8 @@
 //!
 //! Handlers make no decisions about the cluster. They parse the request, read a [`Snapshot`] or
 //! submit a request to the core, and render the result with the types of `peer-api-types`. All
-//! other requests are forwarded unmodified to the local Docker Engine, so this API is a superset of
-//! Docker's.
+//! other requests are forwarded to the local Docker Engine, so this API is a superset of Docker's.
+//! A forwarded request or its response changes only where it refers to a cluster network.
 //!
 //! - Listeners: `socket` and [`tls_listener`]. `mode_switch` selects `standby` or `router`,
 //!   depending on whether the node is a member of a cluster.

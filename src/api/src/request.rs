@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// Timeout for receiving the whole request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// `X-Registry-Auth` is base64-encoded JSON with a user name and a token. Real tokens have up to a
-/// few kilobytes.
+/// Maximum size of `X-Registry-Auth`, which is base64-encoded JSON with a user name and a token.
+/// Real tokens have up to a few kilobytes.
 const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
 
 /// A request whose body has been read completely.

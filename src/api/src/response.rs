@@ -84,7 +84,8 @@ impl From<RequestError> for ApiError {
         let status = match code {
             ErrorCode::NotFound => StatusCode::NOT_FOUND,
             ErrorCode::AlreadyExists | ErrorCode::Conflict => StatusCode::CONFLICT,
-            // Swarm's status. Clients match on it, then read the object again and retry.
+            // Swarm also returns 500 here. Clients match on this error, then read the object again
+            // and retry.
             ErrorCode::OutOfSequence => StatusCode::INTERNAL_SERVER_ERROR,
             ErrorCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,

@@ -120,7 +120,7 @@ mod tests {
         drop(first.listener);
         let second = bind(&path).await.unwrap();
         first.file.remove();
-        assert!(path.exists(), "the first agent must not take the second one's socket away");
+        assert!(path.exists(), "the first agent must not remove the second agent's socket");
         second.file.remove();
         assert!(!path.exists());
     }

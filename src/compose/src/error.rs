@@ -1,4 +1,4 @@
-//! The errors of [`load`](crate::load), and the hints that go with them.
+//! The errors of [`crate::load()`], and the hints that go with them.
 
 use crate::interpolate::{EnvFileError, InterpolationError};
 use crate::resources::FileKind;

@@ -1,15 +1,15 @@
 //! Converts Compose files to the specs of the HTTP API, with the same names and labels as
 //! `docker stack`.
 //!
-//! [`load`] reads, interpolates and merges the files, and returns a [`Stack`]. It reads only local
-//! files and never contacts a cluster. Unsupported keys are reported: a key that `docker stack`
-//! also ignores causes a warning, and any other causes an error.
+//! [`load()`] reads, interpolates and merges the files, and returns a [`Stack`]. It reads only
+//! local files and never contacts a cluster. Unsupported keys are reported: a key that `docker
+//! stack` also ignores causes a warning, and any other causes an error.
 //!
 //! - `load` runs the steps below, and `context` holds the state that they share.
 //! - `document`, `interpolate` and `extends` turn the files into one untyped tree.
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
 //! - `service`, `deploy`, `devices`, `volumes` and `resources` convert the tree to API types.
-//! - `error` lists everything that can go wrong.
+//! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate reads files")]
 

@@ -137,7 +137,7 @@ fn image(short_name: &str, field: &Field<'_>, report: &mut LoadReport) -> Result
     }
 }
 
-/// Converts one service, and adds the resources that it refers to to `used`.
+/// Converts one service, and records the resources that it uses in `used`.
 pub fn convert_service(
     short_name: &str,
     field: &Field<'_>,

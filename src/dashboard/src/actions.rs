@@ -90,9 +90,9 @@ pub async fn perform(
             Request::UpdateNode { id: node, version: None, availability: Some(availability), labels: None }
         }
     };
-    let accepted = dashboard.agent.request(request).await?;
-    let warnings: Vec<_> = accepted.warnings.iter().map(|warning| &warning.message).collect();
-    ok(&json!({"id": accepted.id, "warnings": warnings}))
+    let receipt = dashboard.agent.request(request).await?;
+    let warnings: Vec<_> = receipt.warnings.iter().map(|warning| &warning.message).collect();
+    ok(&json!({"id": receipt.id, "warnings": warnings}))
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 const LINES_PER_CONTAINER: u64 = 50;
 /// Maximum number of lines in the response.
 const MAX_LINES: usize = 200;
-/// Longer lines are truncated.
+/// Maximum length of a line. Longer lines are truncated.
 const MAX_LINE_CHARS: usize = 2_000;
 /// Timeout for collecting logs. After it, the response is marked as incomplete.
 const LOGS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,7 +42,7 @@ pub async fn network(
         None => Err("no description received from this node yet".to_owned()),
     };
     let local_view = if node == local_id { None } else { dashboard.node_stats.local_peers().await.ok() };
-    let local_view = local_view.and_then(|local_view| local_view.into_iter().find(|peer| peer.node == node));
+    let local_view = local_view.and_then(|peers| peers.into_iter().find(|peer| peer.node == node));
     ok(&json!({
         "peers": remote_view.as_ref().ok().map(|peers| peers.iter().map(row).collect::<Vec<_>>()),
         "error": remote_view.err(),

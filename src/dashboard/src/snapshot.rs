@@ -71,26 +71,26 @@ fn node(view: &NodeView) -> Value {
         Liveness::Down => "down",
     };
     let description = view.description.as_ref();
-    let engine_error = description.and_then(|f| match &f.engine {
+    let engine_error = description.and_then(|d| match &d.engine {
         EngineState::Unreachable(reason) => Some(reason.clone()),
         EngineState::Unknown | EngineState::Ready => None,
     });
     json!({
         "id": view.id.to_string(),
-        "name": description.map_or_else(|| view.id.to_string(), |f| f.hostname.clone()),
+        "name": description.map_or_else(|| view.id.to_string(), |d| d.hostname.clone()),
         "status": status,
         // Omitted for a live node, where it would change constantly.
         "lastSeen": view.last_seen.filter(|_| view.liveness != Liveness::Alive).map(whole_second_millis),
         "availability": view.spec.availability.as_str(),
-        "addr": description.map(|f| f.addr.to_string()),
-        "engine": description.map(|f| f.engine_version.clone()),
-        "agent": description.map(|f| f.agent_version.clone()),
+        "addr": description.map(|d| d.addr.to_string()),
+        "engine": description.map(|d| d.engine_version.clone()),
+        "agent": description.map(|d| d.agent_version.clone()),
         "engineError": engine_error,
-        "cpus": description.map(|f| f.nano_cpus),
-        "memory": description.map(|f| f.memory_bytes),
+        "cpus": description.map(|d| d.nano_cpus),
+        "memory": description.map(|d| d.memory_bytes),
         "labels": view.spec.labels,
-        "blockedPorts": description.map(|f| f.blocked_ports.clone()),
-        "joined": description.map(|f| millis(f.joined)),
+        "blockedPorts": description.map(|d| d.blocked_ports.clone()),
+        "joined": description.map(|d| millis(d.joined)),
         "leader": view.is_leader,
         "voter": view.is_voter,
     })

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a poll is at least this multiple of the poll's duration. This limits polling to
 /// 10% of a CPU in large clusters.
 const PAUSE_FACTOR: u32 = 9;
-/// Every this many polls, the snapshot is rebuilt to detect changes that
+/// Number of polls after which the snapshot is always rebuilt. This detects changes that
 /// [`peer_core::Core::change_count`] does not count.
 const FULL_REFRESH_POLLS: u32 = 20;
 /// Interval between requests for each node's CPU and memory usage.

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 
-/// Id of the only task that [`tunnel`] publishes.
+/// Id of the only task that [`tunnel()`] publishes.
 pub const TASK: u128 = 0x7065_6572;
 /// The target port on which [`TASK`] is published, for both TCP and UDP.
 pub const TARGET: u16 = 80;

@@ -59,12 +59,12 @@ mod tests {
 
     fn backend(task: u128, local: bool) -> Backend {
         let localhost = IpAddr::from([127, 0, 0, 1]);
-        let reach = if local {
+        let address = if local {
             BackendAddress::Local(localhost)
         } else {
             BackendAddress::Remote { agent: SocketAddr::new(localhost, 1), node_port: None }
         };
-        Backend { task: TaskId::from_u128(task), node: NodeId::from_u128(1), target: 80, address: reach }
+        Backend { task: TaskId::from_u128(task), node: NodeId::from_u128(1), target: 80, address }
     }
 
     fn client(n: u32) -> IpAddr {

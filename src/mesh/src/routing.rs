@@ -108,8 +108,8 @@ impl TrackedConnection {
 
     /// Sets whether this connection delays its replica's stop until it is dropped, as an HTTP
     /// request does. Otherwise, it delays the stop only while it has traffic.
-    pub fn set_blocks_drain(&self, until_dropped: bool) {
-        self.activity.blocks_drain.store(until_dropped, Ordering::Relaxed);
+    pub fn set_blocks_drain(&self, blocks_drain: bool) {
+        self.activity.blocks_drain.store(blocks_drain, Ordering::Relaxed);
     }
 
     /// Records traffic at the current time.

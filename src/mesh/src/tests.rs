@@ -372,9 +372,8 @@ async fn plaintext_tunnel_accepts_members_and_rejects_others() {
         (Mesh::start_with(LOCALHOST, Some((LOCALHOST, 0).into())), Mesh::start_with(LOCALHOST, Some(agent)));
     let ports = [free_port().await, free_port().await];
     let remote = |port: u16, protocol, target: u16| {
-        let reach = BackendAddress::Remote { agent, node_port: None };
-        let backend =
-            Backend { task: TaskId::from_u128(target.into()), node: NodeId::from_u128(2), target, address: reach };
+        let address = BackendAddress::Remote { agent, node_port: None };
+        let backend = Backend { task: TaskId::from_u128(target.into()), node: NodeId::from_u128(2), target, address };
         ((protocol, port), Arc::from([backend]))
     };
     let ingress_ports = [remote(ports[0], Protocol::Tcp, tcp), remote(ports[1], Protocol::Udp, udp)];
@@ -407,9 +406,9 @@ async fn plaintext_tunnel_accepts_members_and_rejects_others() {
 /// Another program listens on the TCP port with the agent's port number.
 #[tokio::test]
 async fn connector_falls_back_to_quic_when_tcp_port_is_not_an_agent() {
-    let reach =
+    let address =
         BackendAddress::Remote { agent: SocketAddr::new(LOCALHOST, replica("other program").await), node_port: None };
-    let backend = Backend { task: TaskId::from_u128(1), node: NodeId::from_u128(2), target: 80, address: reach };
+    let backend = Backend { task: TaskId::from_u128(1), node: NodeId::from_u128(2), target: 80, address };
     let connector = Connector::new(Arc::new(NoTunnels), true);
     let result = within("the connection attempt", connector.connect(&backend, TunnelKind::Connection, true)).await;
     assert_eq!(

@@ -30,7 +30,7 @@ pub enum TunnelKind {
     /// A sequence of HTTP requests. This tunnel delays the replica's stop even while it is idle.
     /// The opening node closes it once the replica is deregistered and has sent its responses.
     Requests = 3,
-    /// The datagrams of one UDP client, each with a length prefix ([`super::udp_framing`]).
+    /// The datagrams of one UDP client, each with a two-byte length prefix.
     Datagrams = 5,
 }
 

@@ -1,8 +1,8 @@
 //! Handlers for `/peer/certs`: client certificates for the TCP API.
 //!
-//! A certificate contains the client's name and a generation number. For each name, the cluster
-//! replicates the minimum valid generation and the last issued generation. A revocation raises the
-//! minimum.
+//! A certificate contains the client's name and a generation number, which is unrelated to an
+//! agent's generation. For each name, the cluster replicates the minimum valid generation and the
+//! last issued generation. A revocation raises the minimum.
 
 use crate::Api;
 use crate::request::{self, ParsedRequest};
@@ -16,7 +16,9 @@ use peer_model::object::ObjectKind;
 use serde_json::json;
 use std::collections::BTreeMap;
 
+/// The label that stores the minimum valid generation.
 const GENERATION: &str = "generation";
+/// The label that stores the last issued generation.
 const ISSUED: &str = "issued";
 /// Attempts per write. A write fails if another node changes the same client concurrently.
 const ATTEMPTS: usize = 4;
@@ -72,6 +74,7 @@ pub async fn revoke(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     response::ok(&UpdateResponse { warnings: Warnings::never_null(warnings) })
 }
 
+/// The new values of a client's [`GENERATION`] and [`ISSUED`] labels.
 struct ClientUpdate {
     generation: u64,
     issued: Option<u64>,
@@ -133,7 +136,8 @@ async fn find(api: &Api, name: &str) -> Result<Option<ObjectView>, ApiError> {
     Ok(clients.into_iter().find(|view| view.object.name == name))
 }
 
-/// Returns the minimum valid generation. An unreadable value revokes all certificates permanently.
+/// Returns the minimum valid generation. An unreadable value counts as a very high generation,
+/// which revokes all existing certificates.
 fn generation(view: &ObjectView) -> u64 {
     view.object.labels.get(GENERATION).and_then(|text| text.parse().ok()).unwrap_or(u64::MAX - 1)
 }

@@ -32,8 +32,8 @@ const MAX_LINE_BYTES: usize = 1024 * 1024;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for the engine's response headers. A hung engine must not delay cluster events.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait for the engine's remaining events after `until`.
-const LINGER: Duration = Duration::from_secs(1);
+/// How long to wait for the engine's past events, and for its remaining events after `until`.
+const ENGINE_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The filter keys that Docker accepts.
 const FILTERS: &[&str] = &[
     "config",
@@ -176,7 +176,7 @@ async fn fetch_engine_history(
     engine: &crate::passthrough::EngineProxy,
     request: Request,
 ) -> Option<Vec<(u64, String)>> {
-    let body = engine.fetch_body(request, LINGER).await.ok()?;
+    let body = engine.fetch_body(request, ENGINE_EVENTS_TIMEOUT).await.ok()?;
     Some(String::from_utf8_lossy(&body).lines().map(|line| with_timestamp(line.to_owned())).collect())
 }
 
@@ -302,6 +302,7 @@ impl LineReader {
     }
 }
 
+/// The background task that sends cluster and engine events to one client.
 struct EventForwarder {
     api: Arc<Api>,
     params: EventParams,
@@ -347,7 +348,7 @@ impl EventForwarder {
                         return;
                     }
                     before_deadline = false;
-                    until = Some(Instant::now() + LINGER);
+                    until = Some(Instant::now() + ENGINE_EVENTS_TIMEOUT);
                 }
                 Input::Engine(None) | Input::Deadline | Input::Closed => return,
             }
@@ -363,7 +364,7 @@ impl EventForwarder {
         let now = Instant::now();
         let engine = async {
             match engine {
-                EngineStream::Connected(lines) => lines.next().await,
+                EngineStream::Connected(reader) => reader.next().await,
                 EngineStream::None | EngineStream::Disconnected { .. } => std::future::pending().await,
             }
         };

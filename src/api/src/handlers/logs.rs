@@ -58,7 +58,7 @@ pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> A
 /// Handles `GET /tasks/ID/logs`.
 pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
-    let task_and_tty = {
+    let (task, tty) = {
         let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
         let row = lookup::find(
             &all_rows,
@@ -69,7 +69,7 @@ pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiR
         )?;
         (row.view.task.id, row.view.spec.as_ref().is_some_and(|spec| spec.task.container.tty))
     };
-    stream_logs(api, LogTarget::Task(task_and_tty.0), snapshot, task_and_tty.1, call)
+    stream_logs(api, LogTarget::Task(task), snapshot, tty, call)
 }
 
 fn stream_logs(api: &Api, target: LogTarget, snapshot: Snapshot, tty: bool, call: &ParsedRequest) -> ApiResult {
@@ -145,6 +145,7 @@ pub(super) fn parse_timestamp(query: &Query, key: &str) -> Result<u64, ApiError>
     })
 }
 
+/// The background task that reads logs from all nodes and encodes them for one client.
 struct LogReader {
     target: LogTarget,
     params: LogParams,
@@ -226,6 +227,7 @@ impl LogReader {
     /// Opens streams for the tasks that were not requested yet, and retries failed nodes that are
     /// alive.
     fn open_streams(&mut self, snapshot: &Snapshot, is_initial: bool) -> Vec<LogStream> {
+        // For each node: the request, and whether it is a retry after a failure.
         let mut requests: BTreeMap<NodeId, (LogRequest, bool)> = BTreeMap::new();
         let target = self.target;
         for view in snapshot.tasks.iter().filter(|view| target.includes(view)) {
@@ -269,13 +271,13 @@ impl LogReader {
         streams
     }
 
-    fn open_node_stream(&self, view: Option<&NodeView>, node: NodeId, open_node_stream: LogRequest) -> LogStream {
-        let addr = view.and_then(|view| view.description.as_ref()).map(|fact| fact.addr);
+    fn open_node_stream(&self, view: Option<&NodeView>, node: NodeId, request: LogRequest) -> LogStream {
+        let addr = view.and_then(|view| view.description.as_ref()).map(|description| description.addr);
         match addr.filter(|_| view.is_some_and(|view| view.is_self || view.liveness != Liveness::Down)) {
-            Some(addr) => self.source.open(node, addr, open_node_stream),
+            Some(addr) => self.source.open(node, addr, request),
             None => {
                 let (out, stream) = mpsc::channel(1);
-                if let Some(task) = open_node_stream.tasks.first() {
+                if let Some(task) = request.tasks.first() {
                     // This cannot fail: the new channel has capacity for one item.
                     let _ = out.try_send(LogItem::Error { task: *task, reason: "the node is down".to_owned() });
                 }

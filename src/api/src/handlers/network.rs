@@ -120,6 +120,7 @@ async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
     Ok(api.backend.objects(ObjectKind::Network).await?)
 }
 
+/// Looks up a cluster network. Returns `None` if the engine must handle `reference` instead.
 async fn find(api: &Api, reference: &str) -> Result<Option<ObjectView>, ApiError> {
     let cluster_networks = networks(api).await?;
     let id = |view: &ObjectView| view.object.id.to_string();
@@ -379,15 +380,12 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let ignored = validate_spec(&spec, &api.backend.snapshot(SnapshotScope::NODES).await?.nodes)?;
     let create_request =
         CoreRequest::CreateObject { kind: ObjectKind::Network, spec_json: call.json_object()?, data: Vec::new() };
-    let accepted = api.backend.request(create_request).await?;
-    let mut warnings = accepted.warnings;
+    let receipt = api.backend.request(create_request).await?;
+    let mut warnings = receipt.warnings;
     warnings.extend(ignored);
     warnings.push(Warning::new(WarningCode::NetworksAreLocal, LOCAL_NETWORKS_WARNING));
     let warning = warnings.iter().map(|warning| warning.message.as_str()).collect::<Vec<_>>().join("; ");
-    Ok(response::json(
-        StatusCode::CREATED,
-        &NetworkCreateResponse { id: accepted.id, warning, peer_warnings: warnings },
-    ))
+    Ok(response::json(StatusCode::CREATED, &NetworkCreateResponse { id: receipt.id, warning, peer_warnings: warnings }))
 }
 
 /// Replaces network names in a service spec with network ids, as the Docker daemon does.

@@ -62,7 +62,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
         NodeRole::Other(_) => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role.as_str()))),
     }
     let availability: Availability = spec.availability.as_str().parse()?;
-    let accepted = api
+    let receipt = api
         .backend
         .request(CoreRequest::UpdateNode {
             id: node.id,
@@ -71,7 +71,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
             labels: Some(spec.labels),
         })
         .await?;
-    response::updated(accepted)
+    response::updated(receipt)
 }
 
 /// Handles `DELETE /nodes/ID`.

@@ -30,7 +30,7 @@ pub async fn route(api: &Api, kind: ObjectKind, method: &str, path: &[&str], cal
         ("POST", ["create"]) => create(api, kind, call).await,
         ("GET", [reference]) => response::ok(&object(&find(api, kind, reference).await?)),
         ("POST", [reference, "update"]) => update(api, kind, reference, call).await,
-        ("DELETE", [text]) => remove(api, kind, text).await,
+        ("DELETE", [reference]) => remove(api, kind, reference).await,
         _ => Err(ApiError::not_found(format!("page not found: {method} /{}s/{}", kind.as_str(), path.join("/")))),
     }
 }
@@ -65,8 +65,8 @@ fn find_in<'a>(objects: &'a [ObjectView], kind: ObjectKind, reference: &str) -> 
 async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let (spec, data) = parse_body(kind, call)?;
     let data = prepare_content(api, kind, &spec, data.unwrap_or_default()).await?;
-    let accepted = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
-    response::created(accepted)
+    let receipt = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
+    response::created(receipt)
 }
 
 /// Validates the content and returns it in its stored form. A secret's content is encrypted.
@@ -163,15 +163,15 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
     }
     let spec_json = serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
     let data = prepare_content(api, kind, &spec_json, data.unwrap_or_default()).await?;
-    let accepted = api.backend.request(CoreRequest::RotateObject { kind, old, spec_json, data }).await?;
+    let receipt = api.backend.request(CoreRequest::RotateObject { kind, old, spec_json, data }).await?;
     let services = api.backend.snapshot(SnapshotScope::SERVICES).await?.services;
     let services = services
         .iter()
-        .filter(|view| uses(view, &|id| id.to_string() == accepted.id))
+        .filter(|view| uses(view, &|id| id.to_string() == receipt.id))
         .map(|view| ServiceRef { id: view.service.id.to_string(), name: view.service.name.clone() })
         .collect();
-    let warnings = Warnings::never_null(accepted.warnings);
-    response::ok(&RenewResponse { id: accepted.id, name, services, unchanged: false, warnings })
+    let warnings = Warnings::never_null(receipt.warnings);
+    response::ok(&RenewResponse { id: receipt.id, name, services, unchanged: false, warnings })
 }
 
 /// Reports whether the request's content equals the stored content. Clients need this because they

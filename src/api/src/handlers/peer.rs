@@ -25,10 +25,10 @@ pub async fn token(api: &Api) -> ApiResult {
 
 /// Handles `POST /peer/token/rotate`: returns the new join token.
 pub async fn rotate_token(api: &Api) -> ApiResult {
-    let accepted = rotate(api).await?;
+    let receipt = rotate(api).await?;
     let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
     let token = (api.deps.token)(&snapshot.cluster.join_secret);
-    response::ok(&RotateTokenResponse { token, warnings: Warnings::never_null(accepted.warnings) })
+    response::ok(&RotateTokenResponse { token, warnings: Warnings::never_null(receipt.warnings) })
 }
 
 /// Replaces the cluster's join secret, which invalidates the old join token.
@@ -69,7 +69,7 @@ pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResu
     let view = lookup::service(&snapshot, service)?;
     let id = view.service.id;
     let to = match query.text("to") {
-        Some(number) => Some(find_revision(&api.backend.revisions(id).await?, &view.service.name, number)?),
+        Some(reference) => Some(find_revision(&api.backend.revisions(id).await?, &view.service.name, reference)?),
         None => None,
     };
     let version = query.optional_version("service", view.index)?;

@@ -40,6 +40,7 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let Some(limit) = limit.as_u64().and_then(|limit| usize::try_from(limit).ok()) else {
         return Err(ApiError::invalid(format!("--task-history-limit: expected a non-negative integer, got {limit}")));
     };
+    // Docker's limit includes the current task. The core counts only earlier tasks.
     response::updated(api.backend.request(CoreRequest::SetTaskHistoryLimit { tasks: limit.saturating_sub(1) }).await?)
 }
 
@@ -70,7 +71,7 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
     }
     let id = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.node;
     match api.backend.request(CoreRequest::RemoveNode { id, force: true }).await {
-        Ok(accepted) => response::updated(accepted),
+        Ok(receipt) => response::updated(receipt),
         // The agent shut down before it replied, so the node has left.
         Err(error)
             if error.code() == ErrorCode::Unavailable
@@ -78,7 +79,7 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
         {
             response::ok(&EmptyResponse {})
         }
-        Err(refused) => Err(refused.into()),
+        Err(error) => Err(error.into()),
     }
 }
 

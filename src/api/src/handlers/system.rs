@@ -38,18 +38,22 @@ pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResul
     Ok(response)
 }
 
-/// Handles `GET /version`. `api` is called after the engine has responded, because its result
-/// depends on the engine's version.
-pub async fn version(engine: Option<&EngineProxy>, agent_version: &str, api: impl Fn() -> ApiVersion) -> ApiResult {
+/// Handles `GET /version`. `api_version` is called after the engine has responded, because its
+/// result depends on the engine's version.
+pub async fn version(
+    engine: Option<&EngineProxy>,
+    agent_version: &str,
+    api_version: impl Fn() -> ApiVersion,
+) -> ApiResult {
     let engine = match engine {
         Some(engine) => engine.get_json("/version").await.ok(),
         None => None,
     };
     let version = match engine {
-        Some(engine) => merged_version(engine, agent_version, api()),
+        Some(engine) => merged_version(engine, agent_version, api_version()),
         None => agent_only_version(agent_version),
     };
-    // `json!` sorts all keys, including those that only the engine knows.
+    // `json!` sorts all keys, including those that the response type does not declare.
     response::ok(&json!(version))
 }
 
@@ -138,7 +142,7 @@ pub async fn info_response(
         }),
         None => fallback(),
     };
-    // `json!` sorts all keys, including those that only the engine knows.
+    // `json!` sorts all keys, including those that the response type does not declare.
     response::ok(&json!(SystemInfo { swarm: Some(swarm), ..info }))
 }
 

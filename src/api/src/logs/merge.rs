@@ -10,8 +10,10 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
-/// How long to wait for a stream's first item. Its node may have to be dialled first.
+/// How long to wait for a stream's first item. A connection to its node may have to be opened
+/// first.
 const FIRST_ITEM_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to wait for each later item.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 struct Source {
@@ -79,11 +81,11 @@ pub async fn merge(
     out: mpsc::Sender<LogItem>,
 ) {
     let mut sources: Vec<Source> = sources.into_iter().map(Source::new).collect();
-    let mut open = true;
+    let mut accepts_new_streams = true;
     loop {
         sources.iter_mut().for_each(Source::try_fill);
         sources.retain(|source| source.head.is_some() || !source.ended);
-        if sources.is_empty() && !open {
+        if sources.is_empty() && !accepts_new_streams {
             return;
         }
         let ready = sources.iter().any(|source| source.head.is_some());
@@ -101,9 +103,9 @@ pub async fn merge(
         let wait = if awaits_first_item { FIRST_ITEM_TIMEOUT } else { IDLE_TIMEOUT };
         tokio::select! {
             () = out.closed() => return,
-            stream = new_streams.recv(), if open => match stream {
+            stream = new_streams.recv(), if accepts_new_streams => match stream {
                 Some(stream) => sources.push(Source::new(stream)),
-                None => open = false,
+                None => accepts_new_streams = false,
             },
             () = wait_for_any(&mut sources) => {}
             () = tokio::time::sleep(wait), if ready => {

@@ -1,8 +1,8 @@
 //! Container logs of any task on any node, as one time-ordered stream.
 //!
-//! [`local`] reads from the local engine, [`remote`] requests logs from another node over a QUIC
-//! stream, and [`merge`] combines streams. An unreachable node produces one error item and does not
-//! affect other nodes' lines.
+//! `local` reads from the local engine, `remote` requests logs from another node over a QUIC
+//! stream, and [`merge()`] combines streams. An unreachable node produces one error item and does
+//! not affect other nodes' lines.
 //!
 //! This module does no authorization. Every API client and every member can read the logs of every
 //! task.

@@ -33,8 +33,8 @@ pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> 
     }
 }
 
-/// Returns Docker's `SwarmSpec`. The docker CLI prints all of these fields without checking that
-/// they exist.
+/// Returns Docker's `SwarmSpec`. `task_history` excludes the current task, which Docker's limit
+/// includes. The docker CLI prints all of these fields without checking that they exist.
 pub fn spec(task_history: usize) -> SwarmSpec {
     SwarmSpec {
         name: Some("default".to_owned()),

@@ -31,7 +31,7 @@ fn port_config(port: &PublishedPort) -> PortConfig {
     }
 }
 
-/// The docker CLI compares each node's `TLSInfo` with the cluster's.
+/// Renders the CA certificate. The docker CLI compares each node's `TLSInfo` with the cluster's.
 fn tls_info(trust_root: &str) -> TlsInfo {
     TlsInfo { trust_root: trust_root.to_owned(), ..TlsInfo::default() }
 }

@@ -27,7 +27,7 @@ pub struct TaskRow<'a> {
 
 #[derive(Debug, Clone, Copy)]
 enum Attempt<'a> {
-    Last,
+    Current,
     Past(&'a PastAttempt),
 }
 
@@ -44,7 +44,7 @@ pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
         rows.push(TaskRow { id, view, created, attempt: Attempt::Past(attempt) });
         created = attempt.since.max(WallTime(created.0.saturating_add(1)));
     }
-    rows.push(TaskRow { id: view.task.id, view, created, attempt: Attempt::Last });
+    rows.push(TaskRow { id: view.task.id, view, created, attempt: Attempt::Current });
     rows.reverse();
     rows
 }
@@ -62,8 +62,8 @@ impl TaskRow<'_> {
     /// Returns Docker's `DesiredState` for this row.
     pub fn desired(&self) -> &'static TaskState {
         match self.attempt {
-            Attempt::Last if self.view.task.desired.is_live() && is_job_task(self.view) => &TaskState::Complete,
-            Attempt::Last => self.view.task.desired.to_api(),
+            Attempt::Current if self.view.task.desired.is_live() && is_job_task(self.view) => &TaskState::Complete,
+            Attempt::Current => self.view.task.desired.to_api(),
             Attempt::Past(_) => &TaskState::Shutdown,
         }
     }
@@ -113,7 +113,7 @@ pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache) -> Task<RawObject>
         status,
         desired_state: row.desired().clone(),
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
-        peer_restarts_exhausted: matches!(row.attempt, Attempt::Last)
+        peer_restarts_exhausted: matches!(row.attempt, Attempt::Current)
             && row.view.status.as_ref().is_some_and(|s| s.will_not_restart()),
         ..Task::default()
     }
@@ -126,8 +126,8 @@ fn status(row: &TaskRow<'_>) -> (WallTime, TaskStatus) {
             let container = container_status(past.container_id.as_deref(), None, past.exit_code);
             (past.since, plain_status(past.since, past.phase, &past.error, container))
         }
-        (Attempt::Last, Some(reported)) => (reported.since, reported_status(row.view, reported)),
-        (Attempt::Last, None) => (row.view.task.created, unreported_status(row.view)),
+        (Attempt::Current, Some(reported)) => (reported.since, reported_status(row.view, reported)),
+        (Attempt::Current, None) => (row.view.task.created, unreported_status(row.view)),
     }
 }
 

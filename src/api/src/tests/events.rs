@@ -125,7 +125,7 @@ async fn since_and_until_select_stored_events() {
     server.stop().await;
 }
 
-/// Covers both past and live events.
+/// Also checks that live events follow the past ones without a gap.
 #[tokio::test]
 async fn past_events_are_merged_in_time_order() {
     let dir = tempfile::tempdir().unwrap();

@@ -134,7 +134,7 @@ fn spec_name(spec_json: &str) -> String {
     parse_json(spec_json)["Name"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Sets the service's spec.
+/// Sets the service's spec, and marks all of its replicas as running.
 fn set_spec(view: &mut ServiceView, spec_json: String) {
     let value = parse_json(&spec_json);
     let replicas = value["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1);

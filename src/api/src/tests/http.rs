@@ -113,8 +113,8 @@ async fn service_status_is_included_only_on_request() {
     server.stop().await;
 }
 
-/// Otherwise `docker service scale` waits forever while all nodes are drained, although the
-/// requested number of tasks is running.
+/// Without this filter rule, `docker service scale` waits forever while all nodes are drained,
+/// although the requested number of tasks is running.
 #[tokio::test]
 async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
     let server = Server::start(None).await;

@@ -92,12 +92,12 @@ pub fn revision_id(count: u16) -> RevisionId {
 }
 
 pub fn object(kind: ObjectKind, spec_json: &str, data: &[u8]) -> ObjectView {
-    let heading = object::parse_object_meta(spec_json).unwrap();
+    let meta = object::parse_object_meta(spec_json).unwrap();
     let object = Object {
-        id: ObjectId::from_name(CLUSTER, kind, &heading.name),
+        id: ObjectId::from_name(CLUSTER, kind, &meta.name),
         kind,
-        name: heading.name,
-        labels: heading.labels,
+        name: meta.name,
+        labels: meta.labels,
         spec_json: spec_json.to_owned(),
         data: data.to_vec(),
         created: NOW,

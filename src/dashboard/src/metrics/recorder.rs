@@ -97,7 +97,7 @@ impl MetricsRecorder {
     /// Records the duration of a write request, labelled by its result.
     pub fn finish_request(&self, id: RequestId, reply: &Reply) {
         let result = match reply {
-            Ok(accepted) if accepted.pending().is_some() => "pending",
+            Ok(receipt) if receipt.pending().is_some() => "pending",
             Ok(_) => "acknowledged",
             Err(_) => "refused",
         };

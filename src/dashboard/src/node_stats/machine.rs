@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 /// Shortest interval over which CPU usage is meaningful. An earlier call returns the previous
 /// value.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// An older sample is too stale to use. The call takes a new sample, and the next call returns a
-/// value.
+/// Maximum age of the previous sample. If it is older, a call only takes a new sample, and the next
+/// call returns a value.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -107,7 +107,7 @@ mod tests {
     fn used_memory_is_total_minus_available() {
         let text = "MemTotal:        1000 kB\nMemFree:          100 kB\nMemAvailable:     600 kB\n";
         assert_eq!(parse_memory(text), Some(Utilization { used: 400 * 1024, total: 1_000 * 1024 }));
-        assert_eq!(parse_memory("old kernels have no MemAvailable"), None, "of an old kernel");
+        assert_eq!(parse_memory("old kernels have no MemAvailable"), None, "the required fields are missing");
         assert_eq!(parse_memory("MemTotal: many\nMemAvailable: few\n"), None);
     }
 

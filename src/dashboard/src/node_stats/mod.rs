@@ -1,6 +1,6 @@
 //! Node stats: a node's CPU and memory usage and the reachability of its peers.
 //!
-//! Dashboards request these stats on demand over a QUIC stream ([`remote`]). They are not
+//! Dashboards request these stats on demand over a QUIC stream (see `remote`). They are not
 //! replicated, because they change constantly.
 //!
 //! Invariants: a response has a bounded size, an unreachable node affects only its own stats, and
@@ -147,8 +147,8 @@ impl NodeStats {
 
     /// Returns the peer reachability as seen by this node.
     pub async fn local_peers(&self) -> io::Result<Vec<PeerReachability>> {
-        let peer = self.agent.query(|core| core.query().member_health()).await.map_err(io::Error::other)?;
-        Ok(peer.iter().take(MAX_PEERS).map(|peer| self.reachability(peer)).collect())
+        let members = self.agent.query(|core| core.query().member_health()).await.map_err(io::Error::other)?;
+        Ok(members.iter().take(MAX_PEERS).map(|peer| self.reachability(peer)).collect())
     }
 
     fn reachability(&self, peer: &MemberHealth) -> PeerReachability {

@@ -21,8 +21,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Shorter than common server keep-alive timeouts, so that a server rarely closes a connection just
-/// as it is reused.
+/// How long an idle connection is kept. This is shorter than common server keep-alive timeouts, so
+/// that a server rarely closes a connection just as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of idle HTTP/1.1 connections per replica.
 const MAX_IDLE: usize = 256;

@@ -271,7 +271,7 @@ impl Timeouts {
     /// been unacknowledged for at least a second.
     ///
     /// Unacknowledged data is visible because it shortens the timeout of an established connection.
-    /// A UDP entry gives no such signal and always counts as stuck.
+    /// A UDP entry gives no such signal and always counts as stuck, as does an ended connection.
     pub fn is_stuck(&self, entry: &ConntrackEntry) -> bool {
         match entry.state {
             ConnectionState::Udp

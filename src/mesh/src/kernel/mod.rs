@@ -52,8 +52,8 @@ use tokio_util::sync::CancellationToken;
 /// Maximum time for which pending connection attempts to a removed replica delay
 /// [`MeshEvent::Applied`].
 const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// After this time, the entries of such attempts are deleted. The client's retransmitted SYN then
-/// goes to another replica.
+/// Time after which the entries of pending connection attempts to a removed replica are deleted.
+/// The client's retransmitted SYN then goes to another replica.
 const REROUTE_PENDING_AFTER: Duration = Duration::from_millis(500);
 /// Lower bound of the conntrack poll interval. During a drain, the interval is one eighth of the
 /// time waited so far, up to [`SLOW_POLL_INTERVAL`].
@@ -571,7 +571,7 @@ impl Reconciler {
         else {
             return;
         };
-        let has_ended = |e: &ConntrackEntry| match e.state {
+        let can_delete = |e: &ConntrackEntry| match e.state {
             ConnectionState::SynSent | ConnectionState::Reset => true,
             ConnectionState::Finished => !self.timeouts.recently_finished(e),
             // Delete an idle flow, because a new client may reuse its source port. Delete a busy
@@ -587,7 +587,7 @@ impl Reconciler {
         let mut targets_with_entries = BTreeSet::new();
         for entry in &dump.entries {
             let is_stale = !targets.contains(&entry.target());
-            if is_stale && has_ended(entry) || is_down(&entry.backend_addr) && self.timeouts.is_stuck(entry) {
+            if is_stale && can_delete(entry) || is_down(&entry.backend_addr) && self.timeouts.is_stuck(entry) {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             } else if is_stale && entry.state == ConnectionState::Udp {
                 self.has_stale_udp_flows = true;
@@ -659,11 +659,15 @@ impl Reconciler {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             }
         }
-        let is_applied = |s: &PendingTable| {
-            dump_succeeded && stale_connects.is_empty() || s.since.elapsed() >= PENDING_CONNECT_TIMEOUT
+        let is_applied = |table: &PendingTable| {
+            dump_succeeded && stale_connects.is_empty() || table.since.elapsed() >= PENDING_CONNECT_TIMEOUT
         };
         let userspace_version = self.userspace_version;
-        let done = self.pending_tables.iter().take_while(|s| is_applied(s) && s.version <= userspace_version).count();
+        let done = self
+            .pending_tables
+            .iter()
+            .take_while(|table| is_applied(table) && table.version <= userspace_version)
+            .count();
         if let Some(newest) = self.pending_tables.drain(..done).next_back() {
             let _ = self.events.send(MeshEvent::Applied { version: newest.version }).await;
         }
@@ -682,7 +686,7 @@ impl Reconciler {
             local.filter_map(|((task, _), addr)| Some((rules::as_ipv4(addr)?, *task))).collect();
         // If the dump fails, do not report any task as drained. The worker's drain timeout ends the
         // wait.
-        let Some(dump) = self.dump_entries_for(&tasks_by_addr.keys().map(|ip_addr| *ip_addr.ip()).collect()) else {
+        let Some(dump) = self.dump_entries_for(&tasks_by_addr.keys().map(|addr| *addr.ip()).collect()) else {
             return;
         };
         let recently_finished = dump.entries.iter().filter(|entry| self.timeouts.recently_finished(entry));
@@ -700,12 +704,14 @@ impl Reconciler {
             if has_ended && (deregistered_everywhere || !recently_finished.contains(entry.backend_addr.ip())) {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             }
+            // An ended entry also delays the drain, until a later poll no longer finds it.
             if entry.has_ended() || self.timeouts.is_active(entry) {
                 busy_tasks.insert(*task);
             }
         }
         for (task, draining) in &mut self.draining {
             let is_idle = draining.userspace_drained && !busy_tasks.contains(task);
+            // An atomic dump cannot miss an entry, so one idle poll is enough.
             let polls = if dump.is_atomic { REQUIRED_IDLE_POLLS } else { 1 };
             draining.idle_polls = if is_idle { draining.idle_polls + polls } else { 0 };
         }

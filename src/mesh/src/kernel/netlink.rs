@@ -15,7 +15,8 @@ const NLMSG_DONE: u16 = 3;
 const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP: u16 = 0x300;
-/// Only a safeguard: the kernel responds immediately or not at all.
+/// Timeout for reading a response. It is only a safeguard: the kernel responds immediately or not
+/// at all.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const BUFFER_BYTES: usize = 64 * 1024;
 

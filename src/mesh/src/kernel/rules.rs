@@ -155,6 +155,7 @@ impl Rules {
         let chain = |port: &Port| format!("{}_{}", port.0.as_str(), port.1);
         let ports = self.ports.keys().map(|port| format!("{} : goto {}", format_port(port), chain(port)));
         write_collection(out, "map ports", "inet_proto . inet_service : verdict", &ports.collect::<Vec<_>>())?;
+        // The map `deliveries` matches the node ports, and `delivered` holds their DNAT targets.
         let node_ports = self.node_ports.keys().map(|port| format!("{} : goto deliver", format_port(port)));
         write_collection(
             out,
@@ -279,14 +280,14 @@ impl Subnet {
     /// Returns the most specific directly connected subnet that contains `address`. `routes` is the
     /// content of `/proc/net/route`.
     pub fn containing(address: Ipv4Addr, routes: &str) -> Option<Self> {
-        let line = |line: &str| {
+        let parse_route = |line: &str| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let hex = |n: usize| u32::from_str_radix(fields.get(n)?, 16).ok().map(u32::from_be);
             let (destination, gateway, mask) = (hex(1)?, hex(2)?, hex(7)?);
             let contains = gateway == 0 && mask != 0 && u32::from(address) & mask == destination;
             contains.then(|| Self { address: destination.into(), prefix: mask.leading_ones() })
         };
-        routes.lines().filter_map(line).max_by_key(|network| network.prefix)
+        routes.lines().filter_map(parse_route).max_by_key(|network| network.prefix)
     }
 }
 
@@ -309,13 +310,13 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
     }
 
     fn local(n: u8) -> Backend {
-        let reach = BackendAddress::Local([172, 17, 0, n].into());
-        Backend { task: TaskId::from_u128(n.into()), node: NodeId::from_u128(1), target: 80, address: reach }
+        let address = BackendAddress::Local([172, 17, 0, n].into());
+        Backend { task: TaskId::from_u128(n.into()), node: NodeId::from_u128(1), target: 80, address }
     }
 
     fn remote(n: u8, node_port: Option<u16>) -> Backend {
-        let reach = BackendAddress::Remote { agent: SocketAddr::from(([10, 0, 0, n], 7373)), node_port };
-        Backend { task: TaskId::from_u128(n.into()), node: NodeId::from_u128(n.into()), target: 80, address: reach }
+        let address = BackendAddress::Remote { agent: SocketAddr::from(([10, 0, 0, n], 7373)), node_port };
+        Backend { task: TaskId::from_u128(n.into()), node: NodeId::from_u128(n.into()), target: 80, address }
     }
 
     const WEB: Port = (Protocol::Tcp, 9000);
@@ -324,7 +325,7 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
     #[test]
     fn kernel_forwards_port_only_if_it_reaches_every_replica() {
         let backends = [local(2), remote(3, Some(61_000))];
-        let addrs: Vec<SocketAddrV4> = ["172.17.0.2:80", "10.0.0.3:61000"].map(|addrs| addrs.parse().unwrap()).into();
+        let addrs: Vec<SocketAddrV4> = ["172.17.0.2:80", "10.0.0.3:61000"].map(|text| text.parse().unwrap()).into();
         assert_eq!(dnat_targets(WEB, &backends, true), Some(addrs));
         assert_eq!(
             dnat_targets(WEB, &backends, false),

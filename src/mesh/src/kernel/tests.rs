@@ -165,11 +165,11 @@ fn task(ip: Ipv4Addr) -> TaskId {
 }
 
 fn backend(ip: Ipv4Addr, target: u16) -> Backend {
-    let reach = match ip {
+    let address = match ip {
         OTHER => BackendAddress::Remote { agent: SocketAddr::new(ip.into(), 7373), node_port: Some(61_000) },
         _ => BackendAddress::Local(ip.into()),
     };
-    Backend { task: task(ip), node: NodeId::from_u128(1), target, address: reach }
+    Backend { task: task(ip), node: NodeId::from_u128(1), target, address }
 }
 
 fn table(replicas: &[Ipv4Addr]) -> Arc<RouteTable> {
