@@ -251,6 +251,8 @@ fn summarize(outcome: &Outcome) -> String {
 }
 
 /// Installs a panic hook that exits quietly when stdout is closed, as with `netsim ... | head`.
+/// Other panics go to the default hook. It prints their location, which a violation does not
+/// include.
 fn exit_on_closed_stdout() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -263,8 +265,6 @@ fn exit_on_closed_stdout() {
 
 fn main() -> Result<()> {
     exit_on_closed_stdout();
-    // The panic hook prints the location of a panic in a core. The violation contains only its
-    // message.
     match Cli::parse().command {
         Command::Run { seed, plan_args } => {
             let outcome = run(&generate_plan(seed, &plan_args)?, TraceLevel::Off);
@@ -339,7 +339,7 @@ fn run_scale_benchmark(sizes: &[scale::ClusterSize], options: &scale::Options, j
     if let Some(row) = rows.find(|row| !scale::ROWS.contains(&row.as_str())) {
         bail!("unknown row {row:?}; valid rows: {}", scale::ROWS.join(", "));
     }
-    let mut figures = Vec::new();
+    let mut measurements = Vec::new();
     for scale::ClusterSize { nodes, rows } in sizes {
         let rows = if rows.is_empty() { &options.rows } else { rows };
         let options = &scale::Options { rows: rows.clone(), ..options.clone() };
@@ -348,28 +348,28 @@ fn run_scale_benchmark(sizes: &[scale::ClusterSize], options: &scale::Options, j
             eprintln!("{:>7.1} CPU-s  {} nodes, {}: {}", cpu_seconds() - cpu_start, f.nodes, f.row, f.text);
         };
         if options.rows.is_empty() || options.rows.iter().any(|row| row != "schedule") {
-            figures.extend(scale::measure(*nodes, options, &mut on_progress));
+            measurements.extend(scale::measure(*nodes, options, &mut on_progress));
         }
         if options.rows.is_empty() || options.rows.iter().any(|row| row == "schedule") {
-            let figure =
+            let measurement =
                 scale::measure_scheduling(*nodes, cpu_seconds).context("scheduler benchmark: a core failed to boot")?;
-            on_progress(&figure);
-            figures.push(figure);
+            on_progress(&measurement);
+            measurements.push(measurement);
         }
     }
     if json {
-        println!("{}", serde_json::to_string_pretty(&figures)?);
+        println!("{}", serde_json::to_string_pretty(&measurements)?);
     } else {
-        print!("{}", scale::table(&figures));
+        print!("{}", scale::table(&measurements));
     }
-    exit_if_failed(figures.iter().all(|figure| figure.row != "VIOLATION"))
+    exit_if_failed(measurements.iter().all(|measurement| measurement.row != "VIOLATION"))
 }
 
 /// Returns the injected bugs that the simulator is expected to detect.
 ///
-/// The model checker (`netsim model`) covers some lease bugs, and the lease's unit tests cover one
-/// more. The core's unit tests cover the bug in which a node does not republish a deleted task
-/// status, because no known seed triggers it.
+/// The model checker (`netsim model`) covers some lease bugs, and the lease's unit tests cover
+/// `NoPromiseRecovery`. The core's unit tests cover `DeletedStatusNotRewritten`, because no known
+/// seed triggers it.
 fn detectable_bugs() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
     use peer_model::injected_bugs::Bug::{DeletedStatusNotRewritten, NoPromiseRecovery};
     let is_covered_elsewhere = |bug| {
@@ -435,6 +435,7 @@ struct SweepTotals {
     node_secs: u64,
     runs: u64,
     probes: Coverage,
+    /// The highest number of events in one run, and the seed of that run.
     most_events: (u64, u64),
     convergence_secs: Vec<u64>,
     /// For each invariant, the seconds it needed to hold again after the faults. Contains one entry

@@ -80,6 +80,7 @@ pub struct GrantHistory {
     /// The latest grant: its ballot, its expiry in true time, and the voter's generation when it
     /// was given.
     last_grant: Option<(Term, u64, u32)>,
+    /// The promise that the voter last reported in its state.
     promised: Option<Term>,
     /// The highest promise that the voter has sent.
     sent: Option<Term>,
@@ -145,7 +146,7 @@ mod tests {
     }
 
     fn invariant_id(violation: Option<Violation>) -> Option<&'static str> {
-        violation.map(|b| b.invariant)
+        violation.map(|v| v.invariant)
     }
 
     #[test]

@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn stale_or_unknown_generation_is_a_violation() {
         let node = NodeId::from_u128(1);
-        let invariant_id = |violation: Option<Violation>| violation.map(|b| b.invariant);
+        let invariant_id = |violation: Option<Violation>| violation.map(|v| v.invariant);
         let mut history = GenerationHistory::default();
         assert_eq!(invariant_id(history.observe(node, 3, 3)), None);
         assert_eq!(invariant_id(history.observe(node, 4, 3)), Some("M3"));

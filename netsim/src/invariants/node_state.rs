@@ -20,7 +20,7 @@ pub struct StoredRecord {
     pub value: Option<Box<Value>>,
 }
 
-/// The lease as its holder reports it.
+/// The lease as the leader reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseState {
     /// The term of the lease.

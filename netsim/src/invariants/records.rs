@@ -20,7 +20,7 @@ pub type Version = (bool, Stamp);
 
 /// Returns the version of a record with this value and stamp.
 pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
-    (matches!(value, Some(Value::NodeSpec(policy)) if policy.removed), stamp)
+    (matches!(value, Some(Value::NodeSpec(spec)) if spec.removed), stamp)
 }
 
 /// The latest version of each key seen on one node: either in memory during one generation, or on
@@ -128,8 +128,8 @@ impl KeyState {
     }
 }
 
-/// Checks S6: a node accepts no timestamp later than `limit`, the most that its own clock ever
-/// allowed.
+/// Checks S6: a node stores no timestamp later than `limit`, which is the highest time that its
+/// clock has shown plus the allowed drift.
 pub fn check_timestamp_bound(key: &Key, stamp: Stamp, limit: WallTime) -> Option<Violation> {
     let ahead = stamp.hlc.wall().since(limit);
     let text = || format!("{key:?} has a timestamp {} s beyond the allowed clock drift", ahead.as_secs());
@@ -164,7 +164,7 @@ mod tests {
     fn timestamp_beyond_limit_violates_s6() {
         let violation = |ms, limit| {
             let stamp = Stamp { hlc: Hlc::new(WallTime(ms), 7), ..version_at(0).1 };
-            check_timestamp_bound(&Key::Cluster, stamp, WallTime(limit)).map(|b| b.invariant)
+            check_timestamp_bound(&Key::Cluster, stamp, WallTime(limit)).map(|v| v.invariant)
         };
         assert_eq!(violation(1_000, 1_000), None);
         assert_eq!(violation(1_001, 1_000), Some("S6"));
@@ -173,14 +173,14 @@ mod tests {
     #[test]
     fn deleted_key_must_not_reappear_after_tombstone_collection() {
         let key = Key::Service(ServiceId::from_u128(1));
-        let invariant_id = |violation: Option<Violation>| violation.map(|b| b.invariant);
+        let invariant_id = |violation: Option<Violation>| violation.map(|v| v.invariant);
         let last_deletion = |_: &Key| Some(version_at(2).1);
         let mut versions = VersionHistory::default();
         assert_eq!(invariant_id(versions.observe(&key, version_at(1), false)), None);
         assert_eq!(
             invariant_id(versions.check_missing_keys(|_| false, |_| None, |_| true)),
             Some("S2"),
-            "it was not removed"
+            "the key was never deleted"
         );
         assert_eq!(invariant_id(versions.observe(&key, version_at(2), true)), None);
         assert_eq!(
@@ -211,7 +211,7 @@ mod tests {
         );
         assert!(
             versions.check_missing_key(&key, Some(version_at(3).1), is_old).is_some(),
-            "too early for the later one"
+            "the later tombstone is too young to collect"
         );
     }
 }

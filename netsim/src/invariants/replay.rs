@@ -16,6 +16,7 @@ use std::ops::Range;
 
 /// Maximum number of violations to report. One bug often causes many.
 const MAX_VIOLATIONS: usize = 50;
+/// How often finished disruptions are removed from the budgets.
 const PRUNE_INTERVAL_US: u64 = 1_000_000;
 
 /// The result of replaying the traces of all nodes.
@@ -32,11 +33,14 @@ pub struct Replay {
     budgets: DisruptionBudgets,
     pruned_at: u64,
     known_tasks: BTreeSet<TaskId>,
+    /// The node to which each task was first assigned.
     task_nodes: BTreeMap<TaskId, NodeId>,
     /// Tasks that are being stopped permanently. They no longer serve, even if their status is
     /// still `running`.
     stopping: BTreeSet<TaskId>,
+    /// The keys that each write changed, by author and timestamp.
     written: BTreeMap<(NodeId, Hlc), BTreeSet<Key>>,
+    /// The author and timestamp of each write that must not be lost.
     acknowledged: BTreeSet<(NodeId, Hlc)>,
     /// The start of each term: wall-clock milliseconds, the leader's node index, and the term.
     pub terms: Vec<(u64, usize, Term)>,
@@ -154,8 +158,9 @@ impl Replay {
         if self.nodes[n].lease.is_none_or(|lease| lease.term != term) {
             self.terms.push((entry.wall.0, n, term));
         }
-        let valid_lease =
-            |(o, state): (usize, &NodeState)| Some((o, state.lease.filter(|h| o != n && h.until > entry.at)?.term));
+        let valid_lease = |(o, state): (usize, &NodeState)| {
+            Some((o, state.lease.filter(|lease| o != n && lease.until > entry.at)?.term))
+        };
         let others: Vec<(usize, Term)> = self.nodes.iter().enumerate().filter_map(valid_lease).collect();
         self.leaders.check_acquired(n, term, others)
     }
@@ -183,9 +188,7 @@ impl Replay {
         let version_violation = self.versions[n].observe(key, super::records::version(value, stamp), tombstone);
         let status_violation = match (value, self.nodes[n].records.get(key).and_then(|stored| stored.value.as_deref()))
         {
-            (Some(Value::TaskStatus(written_tasks)), Some(Value::TaskStatus(old))) => {
-                check_status_progress(old, written_tasks)
-            }
+            (Some(Value::TaskStatus(new)), Some(Value::TaskStatus(old))) => check_status_progress(old, new),
             _ => None,
         };
         version_violation

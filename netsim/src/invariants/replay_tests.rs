@@ -125,8 +125,8 @@ impl TraceBuilder {
 
     fn violations_during(&self, fault_free: Vec<Range<u64>>) -> Vec<&'static str> {
         let replay = Replay::run(&self.traces, fault_free);
-        let mut ids: Vec<&'static str> = replay.violations.iter().map(|(_, b)| b.invariant).collect();
-        ids.extend(replay.check_final_state().iter().map(|b| b.invariant));
+        let mut ids: Vec<&'static str> = replay.violations.iter().map(|(_, v)| v.invariant).collect();
+        ids.extend(replay.check_final_state().iter().map(|v| v.invariant));
         ids.dedup();
         ids
     }
@@ -202,7 +202,7 @@ fn promise_missing_after_restart_violates_l4() {
     assert_eq!(builder.push(1, vec![promised]).push(1, vec![boot]).violations(), [""; 0]);
 }
 
-fn policy(availability: Availability) -> Option<Value> {
+fn node_spec(availability: Availability) -> Option<Value> {
     Some(Value::NodeSpec(NodeSpec { availability, ..NodeSpec::new(node(0)) }))
 }
 
@@ -210,17 +210,17 @@ fn policy(availability: Availability) -> Option<Value> {
 fn older_or_deleted_version_reappearing_is_a_violation() {
     let key = Key::NodeSpec(node(0));
     let mut builder = TraceBuilder::new();
-    builder.write_on_all_nodes(key.clone(), stamp(5, 0), policy(Availability::Drain));
+    builder.write_on_all_nodes(key.clone(), stamp(5, 0), node_spec(Availability::Drain));
     assert_eq!(builder.violations(), [""; 0]);
-    builder.write_on_all_nodes(key.clone(), stamp(4, 0), policy(Availability::Active));
+    builder.write_on_all_nodes(key.clone(), stamp(4, 0), node_spec(Availability::Active));
     assert_eq!(builder.violations(), ["S2"]);
 
     let mut builder = TraceBuilder::new();
     builder.write_on_all_nodes(key.clone(), stamp(5, 0), None);
-    builder.write_on_all_nodes(key.clone(), stamp(6, 0), policy(Availability::Active));
+    builder.write_on_all_nodes(key.clone(), stamp(6, 0), node_spec(Availability::Active));
     assert_eq!(builder.violations(), [""; 0], "created again");
     builder.write_on_all_nodes(key.clone(), stamp(7, 0), None);
-    builder.write_on_all_nodes(key.clone(), stamp(6, 0), policy(Availability::Active));
+    builder.write_on_all_nodes(key.clone(), stamp(6, 0), node_spec(Availability::Active));
     assert_eq!(builder.violations(), ["S4"]);
 
     let mut builder = TraceBuilder::new();
@@ -235,8 +235,8 @@ fn older_or_deleted_version_reappearing_is_a_violation() {
 fn unacknowledged_write_may_be_lost_in_crash() {
     let key = Key::NodeSpec(node(0));
     let mut builder = TraceBuilder::new();
-    builder.push(0, vec![record(key.clone(), stamp(5, 0), policy(Availability::Drain))]);
-    builder.boot(0, Term::ZERO).write_on_all_nodes(key, stamp(4, 0), policy(Availability::Active));
+    builder.push(0, vec![record(key.clone(), stamp(5, 0), node_spec(Availability::Drain))]);
+    builder.boot(0, Term::ZERO).write_on_all_nodes(key, stamp(4, 0), node_spec(Availability::Active));
     assert_eq!(builder.violations(), [""; 0]);
 }
 
@@ -246,24 +246,26 @@ fn lost_acknowledged_write_violates_s3() {
     let accepted = |pending| vec![TraceEvent::WriteAccepted { index: Hlc(5), pending }];
     let lose = |pending| {
         let mut builder = TraceBuilder::new();
-        builder.push(0, vec![record(key.clone(), stamp(5, 0), policy(Availability::Drain))]).push(0, accepted(pending));
+        builder
+            .push(0, vec![record(key.clone(), stamp(5, 0), node_spec(Availability::Drain))])
+            .push(0, accepted(pending));
         // The accepting node loses the write, and no other node has it.
         builder
             .boot(0, Term::ZERO)
-            .write_on_all_nodes(key.clone(), stamp(4, 0), policy(Availability::Active))
+            .write_on_all_nodes(key.clone(), stamp(4, 0), node_spec(Availability::Active))
             .violations()
     };
     assert_eq!(lose(false), ["S3"]);
     assert_eq!(lose(true), ["S3"], "a pending write must survive on the accepting node's disk");
     let mut builder = TraceBuilder::new();
-    builder.write_on_all_nodes(key.clone(), stamp(5, 0), policy(Availability::Drain)).push(0, accepted(false));
+    builder.write_on_all_nodes(key.clone(), stamp(5, 0), node_spec(Availability::Drain)).push(0, accepted(false));
     assert_eq!(builder.write_on_all_nodes(key, stamp(6, 1), None).violations(), [""; 0], "superseded");
 }
 
 #[test]
 fn diverged_replicas_violate_s1() {
     let mut builder = TraceBuilder::new();
-    builder.push(0, vec![record(Key::NodeSpec(node(0)), stamp(5, 0), policy(Availability::Drain))]);
+    builder.push(0, vec![record(Key::NodeSpec(node(0)), stamp(5, 0), node_spec(Availability::Drain))]);
     assert_eq!(builder.violations(), ["S1"]);
 }
 

@@ -47,7 +47,8 @@ pub fn check_rollout_progress(
     candidates.all(|(_, old)| !rollout_moves_forward(old, new)).then(|| Violation::new("U3", text()))
 }
 
-/// Returns whether this task of an existing replicated service is stopped in order to be replaced.
+/// Returns whether this task is stopped in order to be replaced. Always false for a task of a
+/// global service. The caller must check that the service still exists.
 pub fn is_replaced(task: &Task) -> bool {
     !NON_REPLACEMENT_REASONS.contains(&task.message.as_str()) && !matches!(task.slot, Slot::Node(_))
 }
@@ -155,10 +156,11 @@ impl DisruptionBudgets {
     /// Exempts a replacement that the leader cancelled while neither it nor the old task was
     /// reported as running.
     ///
-    /// The replacement may start serving while the stop order is in transit. To prevent that, a
-    /// fixed revision would have to wait until the broken one times out.
-    pub fn mark_cancelled(&mut self, successor: TaskId) {
-        self.cancelled.insert(successor);
+    /// The replacement may start serving while the stop order is in transit. This is accepted,
+    /// because otherwise an update to a working revision would have to wait until the broken
+    /// revision times out.
+    pub fn mark_cancelled(&mut self, replacement: TaskId) {
+        self.cancelled.insert(replacement);
     }
 
     /// Removes the slots that no longer count against the budget: those that are served again, are

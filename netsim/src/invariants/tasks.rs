@@ -149,6 +149,6 @@ mod tests {
     fn second_container_in_at_most_once_slot_violates_p8() {
         let task = TaskId::from_u128;
         assert_eq!(check_at_most_once(task(1), 0, [(task(1), 0)]), None);
-        assert_eq!(check_at_most_once(task(1), 0, [(task(1), 0), (task(2), 3)]).map(|b| b.invariant), Some("P8"));
+        assert_eq!(check_at_most_once(task(1), 0, [(task(1), 0), (task(2), 3)]).map(|v| v.invariant), Some("P8"));
     }
 }

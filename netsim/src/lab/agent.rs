@@ -1,4 +1,4 @@
-//! Control of the lab's agents, of the `peer` client, and of each node's power.
+//! Control of the lab's agents, of the `peer` client, and of each node's simulated power supply.
 
 use super::http::request;
 use super::process::{kill, running_pid, search_path, sh, write_pid_file};
@@ -125,7 +125,7 @@ impl Lab {
     }
 
     /// Returns the path of the agent's trace, which covers all of its generations. The file exists
-    /// only if [`AgentOptions::traced`] is set.
+    /// only if [`AgentOptions::traced`](super::AgentOptions::traced) is set.
     pub fn trace_file(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("trace.jsonl")
     }

@@ -114,14 +114,14 @@ fn time_baseline(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
 /// Starts `replicas` more containers, spread evenly over the engines. Returns the elapsed seconds.
 pub(super) fn start_on_engines(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     let started_at = Instant::now();
-    let nodes: Vec<_> = (1..=lab.config.nodes)
+    let threads: Vec<_> = (1..=lab.config.nodes)
         .map(|node| {
             let (socket, image) = (lab.engine_socket(node), image.to_owned());
             let share = (replicas + lab.config.nodes - node) / lab.config.nodes;
             thread::spawn(move || start_on_engine(&socket, &image, share))
         })
         .collect();
-    let results: Vec<Result<()>> = nodes.into_iter().map(join_thread).collect();
+    let results: Vec<Result<()>> = threads.into_iter().map(join_thread).collect();
     let elapsed = started_at.elapsed().as_secs_f64();
     results.into_iter().collect::<Result<()>>()?;
     Ok(elapsed)
@@ -147,19 +147,19 @@ fn start_on_engine(socket: &Path, image: &str, share: usize) -> Result<()> {
     let starts: Vec<_> = (0..share)
         .map(|_| {
             let (socket, image) = (socket.to_owned(), image.to_owned());
-            thread::spawn(move || start_on(&socket, &create_on(&socket, &image)?))
+            thread::spawn(move || start_container(&socket, &create_container(&socket, &image)?))
         })
         .collect();
     starts.into_iter().try_for_each(join_thread)
 }
 
-fn create_on(socket: &Path, image: &str) -> Result<String> {
+fn create_container(socket: &Path, image: &str) -> Result<String> {
     let body = json!({"Image": image, "HostConfig": {"RestartPolicy": {"Name": "no"}}});
     let created = request_json(socket, "POST", "/containers/create", Some(&body))?;
     created["Id"].as_str().map(str::to_owned).context("no id")
 }
 
-fn start_on(socket: &Path, container: &str) -> Result<()> {
+fn start_container(socket: &Path, container: &str) -> Result<()> {
     request(socket, "POST", &format!("/containers/{container}/start"), None).map(drop)
 }
 
@@ -169,14 +169,14 @@ pub(super) fn move_on_engines(lab: &Lab, image: &str) -> Result<f64> {
     let last = lab.config.nodes;
     let moves = containers(lab, last)?.into_iter().enumerate().map(|(index, old)| {
         let socket = lab.engine_socket(1 + index % (last - 1));
-        let new = create_on(&socket, image)?;
+        let new = create_container(&socket, image)?;
         Ok((old, socket, new))
     });
     let moves = moves.collect::<Result<Vec<_>>>()?;
     let started_at = Instant::now();
     for (old, socket, new) in moves {
         request(&lab.engine_socket(last), "POST", &format!("/containers/{old}/stop"), None)?;
-        start_on(&socket, &new)?;
+        start_container(&socket, &new)?;
     }
     Ok(started_at.elapsed().as_secs_f64())
 }
@@ -278,6 +278,7 @@ pub(super) fn cpu_s(pid: u32) -> Result<f64> {
     Ok(ticks as f64 / 100.0)
 }
 
+/// Returns a field of `/proc/PID/smaps_rollup`, such as `Rss` or `Pss`.
 pub(super) fn memory_kib(pid: u32, key: &str) -> Result<u64> {
     let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
     let line = rollup.lines().find_map(|line| line.strip_prefix(&format!("{key}:")));
@@ -325,6 +326,7 @@ pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 impl Report {
+    /// Returns the name, value, unit and goal (an upper bound) of each metric.
     fn metrics(&self) -> [(&'static str, f64, &'static str, Option<f64>); 9] {
         let alone = median(self.create.iter().map(|round| round.alone_s));
         let peer = median(self.create.iter().map(|round| round.peer_s));

@@ -446,10 +446,10 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
             Some(mesh) => Lab::up_with_mesh(config, &mesh)?,
             None => Lab::up(config)?,
         };
-        let (images, has_agents, socket) = (image("1"), lab.config.peer.is_some(), lab.socket(1));
+        let (first_image, has_agents, socket) = (image("1"), lab.config.peer.is_some(), lab.socket(1));
         lab.detach();
         let example = if has_agents { "peer node ls" } else { "docker info" };
-        println!("The lab is up. Images: {images}, and the tags :2, :crash, :sick, :exit, :slow-stop.");
+        println!("The lab is up. Images: {first_image}, and the tags :2, :crash, :sick, :exit, :slow-stop.");
         println!("Try: lab{dir_arg} exec 1 {example}. To stop: lab{dir_arg} down");
         if has_agents {
             println!("To use a Docker client with node 1: export DOCKER_HOST=unix://{}", socket.display());

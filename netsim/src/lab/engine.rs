@@ -51,7 +51,7 @@ impl Lab {
              -H unix://{node_dir}/docker.sock --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
         );
         let log = fs::File::create(self.engine_log(node))?;
-        let mut starter = self
+        let mut launcher = self
             .marked_command("setsid")
             .args(["nsenter", &format!("--net=/var/run/netns/{}", namespace(node))])
             .args(["unshare", "-m", "-u", "-i", "-p", "-f", "--kill-child", "--propagation", "private"])
@@ -63,7 +63,7 @@ impl Lab {
         // Record the pid first, so that a teardown can find the process.
         wait_until(&format!("the engine of node {node} has a process"), STARTUP_TIMEOUT, || {
             fs::read_to_string(&pid_file).is_ok_and(|text| text.ends_with('\n'))
-                || starter.try_wait().is_ok_and(|s| s.is_some())
+                || launcher.try_wait().is_ok_and(|s| s.is_some())
         })?;
         let pid = fs::read_to_string(&pid_file).map_err(|_| self.engine_exit_error(node))?;
         write_pid_file(&self.engine_pid_file(node), pid.trim().parse()?).map_err(|_| self.engine_exit_error(node))

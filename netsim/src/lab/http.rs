@@ -161,17 +161,17 @@ pub fn request_json_with_timeout(
 
 /// A TCP or Unix stream.
 trait Socket: Read + Write {
-    fn limit_reads(&self, timeout: Duration) -> io::Result<()>;
+    fn apply_read_timeout(&self, timeout: Duration) -> io::Result<()>;
 }
 
 impl Socket for TcpStream {
-    fn limit_reads(&self, timeout: Duration) -> io::Result<()> {
+    fn apply_read_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.set_read_timeout(Some(timeout))
     }
 }
 
 impl Socket for UnixStream {
-    fn limit_reads(&self, timeout: Duration) -> io::Result<()> {
+    fn apply_read_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.set_read_timeout(Some(timeout))
     }
 }
@@ -185,6 +185,7 @@ fn round_trip(stream: &mut impl Socket, request: &str, timeout: Duration) -> Res
 /// Reads one response. Without `Content-Length`, the body ends when the connection closes.
 fn read_response(stream: &mut impl Socket, deadline: Instant) -> Result<Response, RequestError> {
     let mut bytes = Vec::new();
+    // The length of the head and the `Content-Length`, once the head is complete.
     let mut expected: Option<(usize, Option<usize>)> = None;
     loop {
         if let Some((head, Some(length))) = expected
@@ -238,7 +239,7 @@ fn read(stream: &mut impl Socket, buffer: &mut [u8], deadline: Instant) -> io::R
         if remaining.is_zero() {
             return Err(ErrorKind::TimedOut.into());
         }
-        stream.limit_reads(remaining)?;
+        stream.apply_read_timeout(remaining)?;
         match stream.read(buffer) {
             // A signal to this process, such as SIGSTOP and SIGCONT, is not a server failure.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}

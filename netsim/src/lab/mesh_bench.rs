@@ -48,6 +48,7 @@ pub struct MeshBenchConfig {
     pub seconds: u64,
 }
 
+/// A route from the client to a container. `RequestPath::name` describes each one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestPath {
     Direct,
@@ -286,10 +287,10 @@ impl MeshReport {
             "| {plane} path | new connections: req/s, p99 ms | CPU s / 10k | vs. direct | keep-alive: req/s, p99 ms | CPU s / 10k | vs. direct | goal (CPU of new connections vs. direct) |\n|---|---|---|---|---|---|---|---|\n"
         );
         for path in RequestPath::ALL {
-            let path_median = |extract: fn(&PathResult) -> f64| self.median_of(path, |round, _| extract(round));
-            let ratio = self.median_of(path, |round, direct| round.new.cpu_s_per_10k / direct.new.cpu_s_per_10k);
-            let keep_alive_ratio =
-                self.median_of(path, |round, direct| round.keep_alive.cpu_s_per_10k / direct.keep_alive.cpu_s_per_10k);
+            let path_median = |extract: fn(&PathResult) -> f64| self.median_of(path, |result, _| extract(result));
+            let ratio = self.median_of(path, |result, direct| result.new.cpu_s_per_10k / direct.new.cpu_s_per_10k);
+            let keep_alive_ratio = self
+                .median_of(path, |result, direct| result.keep_alive.cpu_s_per_10k / direct.keep_alive.cpu_s_per_10k);
             let goal = path.goal(self.userspace).map_or(String::new(), |goal| {
                 format!("<= {goal} {}", if ratio <= goal { "reached" } else { "MISSED" })
             });
@@ -311,12 +312,12 @@ impl MeshReport {
     pub fn json(&self) -> Value {
         let to_json =
             |f: &Measurement| json!({"per_second": f.per_second, "p99_ms": f.p99_ms, "cpu_s_per_10k": f.cpu_s_per_10k});
-        let round = |r: &PathResult| json!({"path": r.path.name(), "new": to_json(&r.new), "keep_alive": to_json(&r.keep_alive)});
+        let path_json = |r: &PathResult| json!({"path": r.path.name(), "new": to_json(&r.new), "keep_alive": to_json(&r.keep_alive)});
         json!({
             "mesh": if self.userspace { "userspace" } else { "kernel" },
             "requests": self.config.requests,
             "seconds": self.config.seconds,
-            "rounds": self.rounds.iter().map(|rounds| rounds.iter().map(round).collect::<Vec<_>>()).collect::<Vec<_>>(),
+            "rounds": self.rounds.iter().map(|round| round.iter().map(path_json).collect::<Vec<_>>()).collect::<Vec<_>>(),
         })
     }
 }

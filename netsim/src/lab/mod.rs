@@ -54,8 +54,9 @@ const CGROUP: &str = "peerlab";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of nodes in a lab.
 pub const NODES_MAX: usize = 20;
-/// A Unix socket path is limited to 107 bytes, and dockerd and containerd append up to 50.
-const DIR_LEN_MAX: usize = 40;
+/// Exclusive limit on the length of the lab's directory path. A Unix socket path is limited to 107
+/// bytes, and dockerd and containerd append up to 50.
+const MAX_DIR_LEN: usize = 40;
 
 /// Settings of a lab.
 #[derive(Debug, Clone)]
@@ -89,6 +90,7 @@ pub struct Lab {
     /// The settings that the lab was started with.
     pub config: LabConfig,
     agents: AgentOptions,
+    /// Names of the lab's network namespaces and links.
     resources: BTreeSet<String>,
     /// True if dropping this handle tears the lab down.
     owned: bool,
@@ -150,7 +152,7 @@ impl Lab {
             "--dir {dir}: must be an absolute path with only letters, digits and /._-"
         );
         ensure!(
-            config.dir.as_os_str().len() < DIR_LEN_MAX,
+            config.dir.as_os_str().len() < MAX_DIR_LEN,
             "--dir {dir}: too long for the Unix socket paths inside it"
         );
         ensure!(!config.dir.exists(), "{dir} exists: is a lab up already? Stop it with: lab down");

@@ -7,7 +7,8 @@ use peer_model::injected_bugs::Bug;
 
 /// The known bugs of the lease protocol, each with a scenario that detects it quickly.
 ///
-/// The simulator also detects the first four. Most bugs that are not listed here are left to it.
+/// The order matters: the simulator also detects the first four, and [`needs_model_checker`]
+/// selects the others. The simulator covers most bugs that are not listed here.
 pub const LEASE_BUGS: &[(Bug, &str)] = &[
     (Bug::ForgottenPromise, "rivals"),
     (Bug::NoBootWait, "rivals"),

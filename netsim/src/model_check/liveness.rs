@@ -15,16 +15,16 @@ use std::collections::{BTreeMap, VecDeque};
 const MAX_GRANT_DURATIONS: u32 = 5;
 
 /// Returns true if a fault-free run from the state `from` elects a leader within the time limit.
-pub fn elects_leader(world: &LeaseModel, from: &State) -> bool {
-    let mut nodes: Vec<NodeState> = from.nodes.iter().map(|peer| NodeState::clone(peer)).collect();
-    let live: BTreeMap<NodeId, Liveness> = (0..nodes.len()).map(|n| (node_id(n), Liveness::Alive)).collect();
+pub fn elects_leader(model: &LeaseModel, from: &State) -> bool {
+    let mut nodes: Vec<NodeState> = from.nodes.iter().map(|node_state| NodeState::clone(node_state)).collect();
+    let members: BTreeMap<NodeId, Liveness> = (0..nodes.len()).map(|n| (node_id(n), Liveness::Alive)).collect();
     let mut messages = VecDeque::new();
     for node in 0..nodes.len() {
         let now = nodes[node].now;
-        nodes[node].lease.set_members(&live, now);
+        nodes[node].lease.set_members(&members, now);
         collect_messages(&mut nodes, node, &mut messages);
     }
-    let steps = world.scenario.timing.grant_duration.as_micros().div_ceil(STEP.as_micros());
+    let steps = model.scenario.timing.grant_duration.as_micros().div_ceil(STEP.as_micros());
     for _ in 0..u32::try_from(steps).unwrap_or(u32::MAX).saturating_mul(MAX_GRANT_DURATIONS) {
         for node in 0..nodes.len() {
             let now = nodes[node].now;
@@ -38,11 +38,11 @@ pub fn elects_leader(world: &LeaseModel, from: &State) -> bool {
                 collect_messages(&mut nodes, to, &mut messages);
             }
         }
-        if nodes.iter().any(|peer| peer.lease.held_term(peer.now).is_some()) {
+        if nodes.iter().any(|node_state| node_state.lease.held_term(node_state.now).is_some()) {
             return true;
         }
-        for peer in &mut nodes {
-            peer.now = peer.now + STEP;
+        for node_state in &mut nodes {
+            node_state.now = node_state.now + STEP;
         }
     }
     false

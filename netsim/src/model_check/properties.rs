@@ -57,7 +57,8 @@ fn satisfies(state: &State, invariant: &str) -> bool {
 }
 
 fn has_second_leader(state: &State) -> bool {
-    state.usage.elections > 1 && state.nodes.iter().any(|peer| peer.held_term.is_some_and(|held| held.round > 1))
+    state.usage.elections > 1
+        && state.nodes.iter().any(|node_state| node_state.held_term.is_some_and(|term| term.round > 1))
 }
 
 /// Counts the proposers that could still be accepted by a majority of their own voter set, based on
@@ -65,9 +66,9 @@ fn has_second_leader(state: &State) -> bool {
 ///
 /// A majority of promises to one proposer must rule out all others, whichever voter set they use.
 fn proposers_that_can_win(state: &State) -> usize {
-    let can_win = |peer: &super::state::NodeState| {
-        let Some(ballot) = peer.lease.proposing_ballot() else { return false };
-        let voter_set = peer.lease.voter_set();
+    let can_win = |node_state: &super::state::NodeState| {
+        let Some(ballot) = node_state.lease.proposing_ballot() else { return false };
+        let voter_set = node_state.lease.voter_set();
         let accepts = |(n, voter): (usize, &std::sync::Arc<super::state::NodeState>)| -> Option<NodeId> {
             let disk = &voter.disk;
             (disk.promised <= ballot && disk.voter_set.id <= voter_set.id).then(|| node_id(n))
@@ -75,7 +76,7 @@ fn proposers_that_can_win(state: &State) -> usize {
         let accepting_voters: Vec<NodeId> = state.nodes.iter().enumerate().filter_map(accepts).collect();
         voter_set.is_majority(&accepting_voters)
     };
-    state.nodes.iter().filter(|peer| can_win(peer)).count()
+    state.nodes.iter().filter(|node_state| can_win(node_state)).count()
 }
 
 fn is_sampled(state: &State) -> bool {

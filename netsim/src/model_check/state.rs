@@ -42,7 +42,7 @@ impl NodeState {
     pub fn start(scenario: &Scenario, node: usize, disk: DurableState, generation: u8, now: MonoTime) -> Self {
         let id = node_id(node);
         let views = &scenario.views[node];
-        let live: BTreeMap<NodeId, Liveness> =
+        let members: BTreeMap<NodeId, Liveness> =
             views.iter().enumerate().map(|(other, state)| (node_id(other), *state)).collect();
         let seed = u64::from(generation);
         let mut lease = Lease::new(id, scenario.timing, disk.clone(), generation == 0, seed, now)
@@ -50,12 +50,12 @@ impl NodeState {
         if !scenario.allow_reconfig {
             lease.forbid_changes();
         }
-        lease.set_members(&live, now);
+        lease.set_members(&members, now);
         // This call comes last, so that the first campaign is scheduled with the membership view.
         let lease = lease.without_optional_delays(now);
-        let mut peer = Self { lease, now, disk, held_term: None, hash: 0, future_hashes: [0; 2] };
-        peer.refresh_cache();
-        peer
+        let mut node_state = Self { lease, now, disk, held_term: None, hash: 0, future_hashes: [0; 2] };
+        node_state.refresh_cache();
+        node_state
     }
 
     /// Recomputes the cached term and hashes. Must be called after every change to the node.
@@ -139,8 +139,8 @@ impl fmt::Display for MessageDisplay<'_> {
                 write!(f, "refused: newer voter set {}", format_voter_set(voter_set))
             }
             LeaseMessage::Rejected { promised, holder, remaining_ms } => {
-                let holder = holder.map(|h| format!(", granted to n{} for {remaining_ms} ms", index(h)));
-                write!(f, "refused: promised {}{}", format_term(*promised), holder.unwrap_or_default())
+                let grant = holder.map(|leader| format!(", granted to n{} for {remaining_ms} ms", index(leader)));
+                write!(f, "refused: promised {}{}", format_term(*promised), grant.unwrap_or_default())
             }
             LeaseMessage::Propose { ballot, seq, voter_set } => {
                 write!(f, "propose {} #{seq} under {}", format_term(*ballot), format_voter_set(voter_set))
@@ -210,9 +210,9 @@ impl State {
     /// Returns the initial state of `scenario`.
     pub fn initial(scenario: &Scenario) -> Self {
         let disk = DurableState::new(scenario.initial_voters.clone());
-        let peers = (0..scenario.nodes).map(|n| Arc::new(NodeState::start(scenario, n, disk.clone(), 0, START_TIME)));
+        let nodes = (0..scenario.nodes).map(|n| Arc::new(NodeState::start(scenario, n, disk.clone(), 0, START_TIME)));
         Self {
-            nodes: peers.collect(),
+            nodes: nodes.collect(),
             messages: Vec::new(),
             usage: BoundsUsage::default(),
             leaders: LeaderHistory::default(),
@@ -223,7 +223,7 @@ impl State {
 
     /// Adds a message to the network. Returns false if an identical message is already there.
     pub fn add_message(&mut self, envelope: Envelope) -> bool {
-        let position = self.messages.binary_search_by_key(&envelope.hash, |l| l.hash);
+        let position = self.messages.binary_search_by_key(&envelope.hash, |sent| sent.hash);
         if let Err(position) = position {
             self.messages.insert(position, Arc::new(envelope));
         }
@@ -240,8 +240,8 @@ impl State {
     /// - A recovering node uses only responses with its own nonce, and each generation has a
     ///   different nonce.
     pub fn is_obsolete(&self, envelope: &Envelope, deliver_refusals: bool) -> bool {
-        let peer = &self.nodes[envelope.to];
-        let (lease, disk) = (&peer.lease, &peer.disk);
+        let node_state = &self.nodes[envelope.to];
+        let (lease, disk) = (&node_state.lease, &node_state.disk);
         match &envelope.message {
             LeaseMessage::Promise { ballot } => {
                 let awaited = lease.ballot() == Some(*ballot) && lease.proposing_ballot().is_none();
@@ -269,7 +269,7 @@ impl State {
         self.messages = messages;
     }
 
-    fn digest(&self, hasher: &mut impl Hasher) {
+    fn hash_into(&self, hasher: &mut impl Hasher) {
         for node in &self.nodes {
             node.hash.hash(hasher);
         }
@@ -282,15 +282,15 @@ impl State {
 
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.digest(hasher);
+        self.hash_into(hasher);
     }
 }
 
 impl PartialEq for State {
     fn eq(&self, other: &Self) -> bool {
         let [mut a, mut b] = [Digest::default(), Digest::default()];
-        self.digest(&mut a);
-        other.digest(&mut b);
+        self.hash_into(&mut a);
+        other.hash_into(&mut b);
         a.finish() == b.finish()
     }
 }

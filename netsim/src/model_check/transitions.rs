@@ -62,9 +62,10 @@ impl Model for LeaseModel {
         let bounds = self.scenario.bounds;
         let crash_point_count = if state.usage.restarts < bounds.restarts { MAX_WRITES_PER_EVENT } else { 0 };
         let crash_points = || std::iter::once(None).chain((0..crash_point_count).map(Some));
-        for (node, peer) in state.nodes.iter().enumerate() {
-            let may_wake = node < bounds.candidates || peer.lease.ballot().is_some() || peer.lease.is_recovering();
-            if may_wake && peer.lease.deadline().is_some_and(|at| at <= peer.now) {
+        for (node, node_state) in state.nodes.iter().enumerate() {
+            let may_wake =
+                node < bounds.candidates || node_state.lease.ballot().is_some() || node_state.lease.is_recovering();
+            if may_wake && node_state.lease.deadline().is_some_and(|at| at <= node_state.now) {
                 actions.extend(crash_points().map(|crash_point| Action::Wake { node, crash_point }));
             }
             if crash_point_count > 0 {
@@ -90,10 +91,10 @@ impl Model for LeaseModel {
             Action::Tick { fast } => {
                 let mut next = last.clone();
                 let mut unchanged = true;
-                for (node, peer) in next.nodes.iter_mut().enumerate() {
-                    if let Some(advanced) = peer.after_tick(fast >> node & 1 == 1) {
+                for (node, node_state) in next.nodes.iter_mut().enumerate() {
+                    if let Some(advanced) = node_state.after_tick(fast >> node & 1 == 1) {
                         unchanged = false;
-                        *peer = Arc::new(advanced);
+                        *node_state = Arc::new(advanced);
                     }
                 }
                 (!unchanged).then_some(next)
@@ -123,10 +124,12 @@ impl LeaseModel {
         crash_point: CrashPoint,
         envelope: Option<&Envelope>,
     ) -> Option<State> {
-        let mut peer = NodeState::clone(&last.nodes[node]);
+        let mut node_state = NodeState::clone(&last.nodes[node]);
         match envelope {
-            Some(Envelope { from, message, .. }) => peer.lease.handle(node_id(*from), message.clone(), peer.now),
-            None => peer.lease.handle_deadline(peer.now),
+            Some(Envelope { from, message, .. }) => {
+                node_state.lease.handle(node_id(*from), message.clone(), node_state.now)
+            }
+            None => node_state.lease.handle_deadline(node_state.now),
         }
         let mut writes = 0;
         let mut violation = None;
@@ -136,15 +139,15 @@ impl LeaseModel {
         let mut loopback = VecDeque::new();
         let mut elections = 0;
         loop {
-            while let Some(output) = peer.lease.poll_output() {
+            while let Some(output) = node_state.lease.poll_output() {
                 match output {
                     Output::Persist(durable) => {
                         crashed |= crash_point == Some(writes);
                         writes += 1;
                         if !crashed {
-                            violation = violation.or_else(|| check_monotonic(&peer.disk, &durable));
-                            elections += u8::from(durable.round_used > peer.disk.round_used);
-                            peer.disk = durable;
+                            violation = violation.or_else(|| check_monotonic(&node_state.disk, &durable));
+                            elections += u8::from(durable.round_used > node_state.disk.round_used);
+                            node_state.disk = durable;
                         }
                     }
                     Output::Send { .. } if crashed && !is_injected(Bug::AckBeforeFsync) => {}
@@ -159,27 +162,28 @@ impl LeaseModel {
                 }
             }
             let Some(message) = loopback.pop_front().filter(|_| !crashed) else { break };
-            peer.lease.handle(node_id(node), message, peer.now);
+            node_state.lease.handle(node_id(node), message, node_state.now);
         }
         // The event had too few writes to reach the crash point. `Action::Restart` covers that
         // case.
         if crash_point.is_some() != crashed {
             return None;
         }
-        peer.refresh_cache();
+        node_state.refresh_cache();
         let before = &last.nodes[node];
         // A retransmission changes nothing, because sent messages stay in the network.
-        let only_retransmits =
-            writes == 0 && peer.held_term == before.held_term && peer.lease.ballot() == before.lease.ballot();
-        let unchanged = peer.is_equivalent(before) || (envelope.is_none() && only_retransmits);
+        let only_retransmits = writes == 0
+            && node_state.held_term == before.held_term
+            && node_state.lease.ballot() == before.lease.ballot();
+        let unchanged = node_state.is_equivalent(before) || (envelope.is_none() && only_retransmits);
         let mut next = last.clone();
         next.usage.elections += elections;
         record_violation(&mut next, violation);
         let before = last.nodes[node].disk.voter_set.id;
-        if peer.disk.voter_set.id != before {
-            self.check_stored(&mut next, &peer);
+        if node_state.disk.voter_set.id != before {
+            self.check_voter_set_id_unique(&mut next, &node_state);
         }
-        next.nodes[node] = Arc::new(peer);
+        next.nodes[node] = Arc::new(node_state);
         for voter_set in committed {
             let violation = Arc::make_mut(&mut next.voter_sets).check_committed(&voter_set);
             record_violation(&mut next, violation);
@@ -217,23 +221,24 @@ impl LeaseModel {
     }
 
     fn restart(&self, state: &mut State, node: usize) {
-        let peer = &state.nodes[node];
+        let node_state = &state.nodes[node];
         state.usage.restarts += 1;
         state.usage.had_leader_before_restart |= state.leaders.last().is_some();
-        let started = NodeState::start(&self.scenario, node, peer.disk.clone(), state.usage.restarts, peer.now);
+        let started =
+            NodeState::start(&self.scenario, node, node_state.disk.clone(), state.usage.restarts, node_state.now);
         state.nodes[node] = Arc::new(started);
     }
 
     /// Checks that every copy of a voter set id, on disk or in a message, has the same voters.
-    fn check_stored(&self, state: &mut State, peer: &NodeState) {
-        let stored = &peer.disk.voter_set;
+    fn check_voter_set_id_unique(&self, state: &mut State, node_state: &NodeState) {
+        let stored = &node_state.disk.voter_set;
         let sent = state.messages.iter().filter_map(|envelope| match &envelope.message {
             LeaseMessage::Prepare { voter_set, .. }
             | LeaseMessage::Propose { voter_set, .. }
             | LeaseMessage::StaleVoterSet { voter_set } => Some(voter_set),
             _ => None,
         });
-        let known = state.nodes.iter().map(|peer| &peer.disk.voter_set).chain(sent);
+        let known = state.nodes.iter().map(|node_state| &node_state.disk.voter_set).chain(sent);
         let mut others = known.filter(|other| other.id == stored.id && other.voters != stored.voters);
         let violation = others
             .next()
@@ -254,7 +259,8 @@ fn check_new_leader(next: &mut State, last: &State, node: usize) {
     if last.nodes[node].held_term == Some(held) {
         return;
     }
-    let others: Vec<_> = next.nodes.iter().enumerate().filter_map(|(n, peer)| Some((n, peer.held_term?))).collect();
+    let others: Vec<_> =
+        next.nodes.iter().enumerate().filter_map(|(n, node_state)| Some((n, node_state.held_term?))).collect();
     let violation = next.leaders.check_acquired(node, held, others);
     record_violation(next, violation);
 }

@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 // These limits match those of the agent's real data plane.
 const MAX_TRIES: usize = 4;
-const EMPTY_WAIT_US: u64 = 5 * SECOND;
-const CONNECT_US: u64 = SECOND;
+const NO_BACKEND_TIMEOUT_US: u64 = 5 * SECOND;
+const CONNECT_TIMEOUT_US: u64 = SECOND;
 
 /// A client request in progress.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub struct Clients {
     interval_us: u64,
     /// Requests in progress, by id.
     open: BTreeMap<u64, ClientRequest>,
-    next: u64,
+    last_id: u64,
     /// Number of requests that were served.
     pub served: u64,
     /// Number of requests that failed.
@@ -56,7 +56,7 @@ impl Clients {
             rng: Rng::for_purpose(plan.seed, "clients"),
             interval_us: plan.conditions.client_interval_ms * MS,
             open: BTreeMap::new(),
-            next: 0,
+            last_id: 0,
             served: 0,
             failed: 0,
         }
@@ -75,8 +75,8 @@ impl Clients {
         let ports: Vec<u16> =
             nodes[node].mesh.table.ports.keys().filter(|(p, _)| *p == Protocol::Tcp).map(|(_, n)| *n).collect();
         let Some(port) = self.rng.pick(&ports).copied() else { return };
-        self.next += 1;
-        let id = self.next;
+        self.last_id += 1;
+        let id = self.last_id;
         let request = ClientRequest {
             port,
             node,
@@ -94,7 +94,7 @@ impl Clients {
     pub fn retry_waiting(&mut self, ctx: &mut Context, nodes: &mut Nodes, node: usize) {
         for id in std::mem::take(&mut nodes[node].mesh.waiting) {
             let has_timed_out = |request: &ClientRequest| {
-                nodes[node].is_running(request.generation) && request.started_at + EMPTY_WAIT_US < ctx.now
+                nodes[node].is_running(request.generation) && request.started_at + NO_BACKEND_TIMEOUT_US < ctx.now
             };
             if self.open.get(&id).is_some_and(has_timed_out) {
                 self.fail(ctx, id, RequestFailure::NoBackend);
@@ -125,7 +125,7 @@ impl Clients {
         let order = (0..backends.len()).map(|n| &backends[round_robin.wrapping_add(n) % backends.len()]);
         let chosen = order.into_iter().find(|b| !request.tried.contains(&b.task)).cloned();
         let Some(backend) = chosen.filter(|_| request.tried.len() < MAX_TRIES) else {
-            if now >= request.started_at + EMPTY_WAIT_US {
+            if now >= request.started_at + NO_BACKEND_TIMEOUT_US {
                 self.fail(ctx, id, RequestFailure::NoBackend);
                 return;
             }
@@ -164,7 +164,7 @@ impl Clients {
         let Some(target) = nodes.index_of(backend_node) else { return };
         let reachable = from == target || (!net.is_cut_any(from, target) && nodes[target].core.is_some());
         if !reachable || nodes[target].paused_until > now {
-            self.refuse(ctx, id, CONNECT_US, format!("n{target} is unreachable"));
+            self.refuse(ctx, id, CONNECT_TIMEOUT_US, format!("n{target} is unreachable"));
             return;
         }
         let node = &mut nodes[target];
@@ -176,10 +176,10 @@ impl Clients {
             return;
         };
         container.requests += 1;
-        let (name, run) = (name.clone(), container.start_count);
+        let (name, start_count) = (name.clone(), container.start_count);
         node.mesh.open_connection(task, id, now);
         if let Some(request) = self.open.get_mut(&id) {
-            request.backend = Some((target, name, run));
+            request.backend = Some((target, name, start_count));
         }
         let delay = MS + self.rng.exponential(30 * MS);
         ctx.schedule_in(delay, SimEvent::ClientDone { id, task });
@@ -194,10 +194,10 @@ impl Clients {
 
     /// Ends a request that its backend has finished. It fails if the container exited meanwhile.
     pub fn finish(&mut self, ctx: &mut Context, nodes: &mut Nodes, id: u64, task: TaskId) {
-        let Some((target, name, run)) = self.open.get(&id).and_then(|r| r.backend.clone()) else { return };
+        let Some((target, name, start_count)) = self.open.get(&id).and_then(|r| r.backend.clone()) else { return };
         let node = &mut nodes[target];
         node.mesh.close_connection(task, id);
-        let container = node.engine.containers.get_mut(&name).filter(|c| c.start_count == run);
+        let container = node.engine.containers.get_mut(&name).filter(|c| c.start_count == start_count);
         let (alive, killed) = match container {
             Some(c) => {
                 c.requests = c.requests.saturating_sub(1);

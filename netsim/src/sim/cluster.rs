@@ -84,8 +84,8 @@ impl Cluster {
         }
     }
 
-    /// Starts node `n`'s agent from the contents of its disk. Tries again later if an operator
-    /// would not start it yet.
+    /// Starts node `n`'s agent from the contents of its disk. Tries again later if a new node has
+    /// no member to join through, or if it is not yet safe to start from a restored disk.
     pub fn start(&mut self, ctx: &mut Context, n: usize) {
         if self.nodes[n].core.is_some() || self.nodes[n].gone {
             return;

@@ -67,7 +67,7 @@ impl DriverHarness {
             if self.world.ctx.now > end || !self.world.advance(u64::MAX) {
                 return false;
             }
-            for (node, event) in self.world.cluster.captured_events.iter_mut().flat_map(|tap| tap.drain(..)) {
+            for (node, event) in self.world.cluster.captured_events.iter_mut().flat_map(|events| events.drain(..)) {
                 self.received[node].push_back(event);
             }
         }

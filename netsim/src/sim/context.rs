@@ -91,7 +91,7 @@ impl Context {
         self.trace.log(self.now, node, text);
     }
 
-    /// Adds a line to the event log if that is verbose.
+    /// Adds a line to the event log, but only in verbose mode.
     pub fn log_verbose(&mut self, node: Option<usize>, text: impl FnOnce() -> String) {
         self.trace.log_verbose(self.now, node, text);
     }

@@ -70,7 +70,7 @@ fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
     baseline.is_none_or(|baseline| baseline.invariant != invariant).then_some(invariant)
 }
 
-/// Fallback without the `plant` feature. `netsim injected` fails before it reaches this.
+/// Fallback without the `inject-bugs` feature. `netsim injected` fails before it reaches this.
 #[cfg(not(feature = "inject-bugs"))]
 fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
     run(&generate_plan(seed, profile, SIZE), TraceLevel::Off).violation.map(|violation| violation.invariant)

@@ -140,7 +140,8 @@ impl Host<'_> {
         self.schedule_in(ctx, 0, EngineSimEvent::Notify(self.generation, Box::new(event)));
     }
 
-    /// Sends the result of an operation to the agent, unless that has restarted since.
+    /// Sends the result of an operation to the agent, unless the agent has restarted since it
+    /// submitted the operation.
     pub fn respond(self, ctx: &mut Context, pending: &PendingOp, result: Result<(), OpError>) {
         if pending.generation == self.generation {
             self.notify(ctx, EngineEvent::Done { op: pending.op, result });
@@ -167,9 +168,10 @@ pub struct Engine {
     last_op_number: u64,
     /// Whether the driver last reported the engine as reachable.
     reported_up: bool,
+    /// When the next container list is sent, if one is scheduled.
     snapshot_at: Option<u64>,
     images: BTreeSet<String>,
-    addresses: u16,
+    last_address: u16,
     /// Random stream for this engine's latencies and failures.
     pub rng: Rng,
     /// Pulls of new images fail until this time.
@@ -199,7 +201,7 @@ impl Engine {
             reported_up: false,
             snapshot_at: None,
             images: BTreeSet::new(),
-            addresses: 0,
+            last_address: 0,
             rng: Rng::for_purpose(seed ^ (node as u64) << 32, "engine"),
             pulls_fail_until: 0,
             starts_fail_until: 0,
@@ -340,7 +342,7 @@ impl Engine {
         if outlived {
             ctx.coverage.hit("containers outlived an agent restart or an engine outage");
         }
-        host.notify(ctx, EngineEvent::Reachable(info()));
+        host.notify(ctx, EngineEvent::Reachable(engine_info()));
         host.notify(ctx, snapshot);
     }
 
@@ -475,14 +477,14 @@ impl Engine {
                 host.schedule_in(ctx, duration, EngineSimEvent::Exits { name: name.clone(), start_count, code });
                 Some(duration + MS)
             }
-            EngineOp::Probe { name, port, timeout: within } => {
+            EngineOp::Probe { name, port, timeout } => {
                 let container = self.containers.get(name)?;
                 let opens = match container.state {
                     ContainerState::Exited { .. } => return None,
                     ContainerState::Running { .. } if *port != CLOSED_PORT => container.accepts_at,
                     ContainerState::Running { .. } | ContainerState::Created => u64::MAX,
                 };
-                let until = opens.min(pending.submitted_at + within.as_micros() as u64);
+                let until = opens.min(pending.submitted_at + timeout.as_micros() as u64);
                 (until > now).then(|| until - now)
             }
             _ => None,
@@ -518,8 +520,8 @@ impl Engine {
                 if !self.images.contains(image) {
                     return refused(format!("No such image: {image}"));
                 }
-                self.addresses = self.addresses.wrapping_add(1);
-                let [high, low] = self.addresses.to_be_bytes();
+                self.last_address = self.last_address.wrapping_add(1);
+                let [high, low] = self.last_address.to_be_bytes();
                 let container = Container {
                     id: format!("{:x}-{}", plan.task.as_u128(), plan.attempt),
                     behavior: ImageBehavior::from_name(&plan.spec.container.image),
@@ -647,16 +649,16 @@ impl Engine {
     /// Wakes the pending readiness probes of a container that has exited or was removed, so that
     /// they fail immediately.
     fn end_probes(&self, ctx: &mut Context, host: Host<'_>, name: &str) {
-        let is_probe = |a: &PendingOp| matches!(&a.operation, EngineOp::Probe { name: probed, .. } if probed == name);
+        let is_probe = |op: &PendingOp| matches!(&op.operation, EngineOp::Probe { name: probed, .. } if probed == name);
         let pending = self.pending.iter();
-        let numbers: Vec<u64> = pending.filter(|(_, a)| is_probe(a)).map(|(number, _)| *number).collect();
+        let numbers: Vec<u64> = pending.filter(|(_, op)| is_probe(op)).map(|(number, _)| *number).collect();
         for number in numbers {
             host.schedule_in(ctx, MS, EngineSimEvent::Process(number));
         }
     }
 }
 
-fn info() -> EngineInfo {
+fn engine_info() -> EngineInfo {
     EngineInfo {
         version: "28.2".into(),
         os: "linux".into(),

@@ -128,7 +128,7 @@ pub enum SimEvent {
 
 impl SimEvent {
     /// Returns the node whose process handles this event. The event is deferred while that process
-    /// is paused or busy.
+    /// is paused or busy, unless it is a link timeout.
     pub fn process(&self) -> Option<usize> {
         match self {
             Self::Wake { node, .. } | Self::Written { node, .. } | Self::WriteFailed { node, .. } => Some(*node),

@@ -124,7 +124,7 @@ impl FaultInjector {
             Fault::NetworkStall { node, .. } => cluster.net.stalls.push((node % node_count, ctx.now, until)),
             Fault::StaggeredStalls { stalls } => {
                 let to_interval =
-                    |c: &Stall| (c.node % node_count, ctx.now + c.from_ms * MS, ctx.now + c.until_ms * MS);
+                    |s: &Stall| (s.node % node_count, ctx.now + s.from_ms * MS, ctx.now + s.until_ms * MS);
                 let stalls: Vec<_> = stalls.iter().map(to_interval).collect();
                 cluster.net.stalls.extend(stalls);
             }
@@ -376,8 +376,8 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
     let Some(node) = cluster.nodes.first_responsive(0, ctx.now) else { return };
     let Some(core) = cluster.nodes[node].core.as_ref() else { return };
     let is_removed = |id: &NodeId| {
-        let policy = core.inspect().store().record(&Key::NodeSpec(*id)).and_then(|record| record.value.as_ref());
-        matches!(policy, Some(Value::NodeSpec(policy)) if policy.removed)
+        let value = core.inspect().store().record(&Key::NodeSpec(*id)).and_then(|record| record.value.as_ref());
+        matches!(value, Some(Value::NodeSpec(spec)) if spec.removed)
     };
     let remaining: Vec<NodeId> = cluster.nodes.replaced.iter().copied().filter(|id| !is_removed(id)).collect();
     for id in remaining {
@@ -387,8 +387,8 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
 
 /// Powers off a removed node that cannot discover its removal, as its operator would.
 ///
-/// A removed node normally finds out when a member rejects its connection. If its disk was
-/// restored to a time before any current member joined, it has no member to contact, and no
+/// A removed node normally detects its removal when a member rejects its connection. If its disk
+/// was restored to a time before any current member joined, it has no member to contact, and no
 /// member contacts it.
 pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
     let is_stranded = |(n, core): &(usize, &Core)| {
@@ -421,11 +421,11 @@ fn cannot_recover_promises(cluster: &Cluster, node: usize) -> bool {
 /// This includes the committed voter set, because the leader reverts to it if a change is not
 /// confirmed in time (seed 30368, profile rewind, 600 s).
 fn quorum_survives_without(cluster: &Cluster, node: usize, dead: &[usize]) -> bool {
-    let on_disk = |n: &Node| n.disk.image().lease().map(|d| d.voter_set);
+    let on_disk = |n: &Node| n.disk.image().lease().map(|lease| lease.voter_set);
     let in_use = |n: &Node| n.core.as_ref().map(|c| c.inspect().voter_set().clone());
     let known: Vec<VoterSet> = cluster.nodes.iter().flat_map(|n| [on_disk(n), in_use(n)]).flatten().collect();
-    let latest = known.iter().map(|e| e.id).max();
-    let is_relevant = |e: &&VoterSet| Some(e.id) == latest || e.voters.contains(&cluster.nodes[node].id);
+    let latest = known.iter().map(|set| set.id).max();
+    let is_relevant = |set: &&VoterSet| Some(set.id) == latest || set.voters.contains(&cluster.nodes[node].id);
     let remaining: Vec<_> = (0..cluster.nodes.len())
         .filter(|n| *n != node && !dead.contains(n) && !cluster.nodes[*n].gone)
         // A node with a restored disk cannot vote until it has recovered its promises.
@@ -441,7 +441,7 @@ fn quorum_survives_without(cluster: &Cluster, node: usize, dead: &[usize]) -> bo
         .collect();
     let committed_has_majority =
         cluster.voters.iter().filter(|v| remaining.contains(v)).count() * 2 > cluster.voters.len();
-    known.iter().filter(is_relevant).all(|e| e.is_majority(&remaining))
+    known.iter().filter(is_relevant).all(|set| set.is_majority(&remaining))
         && committed_has_majority
         && remaining.len() >= 2
 }

@@ -103,8 +103,8 @@ pub fn intern_record(record: Record) -> Arc<Record> {
         match interner.records.get(&record.position()) {
             Some(known) if **known == record => known.clone(),
             _ => {
-                let (place, record) = (record.position(), Arc::new(record));
-                interner.records.insert(place, record.clone());
+                let (position, record) = (record.position(), Arc::new(record));
+                interner.records.insert(position, record.clone());
                 record
             }
         }

@@ -34,6 +34,8 @@ const MAX_QUEUED: usize = 1_024;
 enum LinkState {
     #[default]
     Idle,
+    /// The handshake is in progress. Holds the queued messages, each with a flag that is true for a
+    /// datagram.
     Dialing(Vec<(bool, Vec<u8>)>),
     Up {
         /// The generation of the peer when the connection was established.
@@ -44,6 +46,7 @@ enum LinkState {
 #[derive(Debug, Default)]
 struct Link {
     state: LinkState,
+    /// Increases whenever the link is reset, which invalidates its scheduled events.
     epoch: u32,
     /// Reliable messages sent during a partition. They are delivered when it ends.
     undelivered: Vec<Vec<u8>>,
@@ -103,7 +106,7 @@ impl Net {
         }
     }
 
-    /// Returns the packet loss rate to that of the plan's conditions.
+    /// Resets the packet loss rate to that of the plan's conditions.
     pub fn end_packet_loss(&mut self) {
         self.loss_permille = self.conditions.loss_permille;
     }
@@ -137,7 +140,7 @@ impl Net {
 
     /// Returns the delay that the bandwidth limit adds to a message, or `None` if a datagram is
     /// dropped because the queue is too long.
-    fn queue(&mut self, from: usize, to: usize, datagram: bool, bytes: usize, now: u64) -> Option<u64> {
+    fn bandwidth_delay(&mut self, from: usize, to: usize, datagram: bool, bytes: usize, now: u64) -> Option<u64> {
         if self.bytes_per_s == 0 {
             return Some(0);
         }
@@ -278,7 +281,7 @@ impl Net {
             return;
         }
         let mut delay = self.latency();
-        let Some(queued) = self.queue(from, to, datagram, bytes.len(), ctx.now) else {
+        let Some(queued) = self.bandwidth_delay(from, to, datagram, bytes.len(), ctx.now) else {
             ctx.coverage.hit("a bandwidth limit dropped a datagram");
             return;
         };

@@ -56,7 +56,7 @@ pub struct Node {
     queued_until: u64,
     /// When the core's timer expires, or `u64::MAX` if it is not set.
     wake_at: u64,
-    /// Whether the node takes no part: it has not joined yet, was removed, or stays down
+    /// Whether the node is outside the cluster: it has not joined yet, was removed, or stays down
     /// permanently.
     pub gone: bool,
     /// Whether the agent has reported that it was removed from the cluster.
@@ -101,7 +101,7 @@ impl Node {
             busy_until: 0,
             queued_until: 0,
             wake_at: u64::MAX,
-            // Nodes that join later take no part yet.
+            // Nodes that join later are not in the cluster yet.
             gone: index >= plan.nodes,
             removal_noticed: false,
             restart_at: None,

@@ -12,8 +12,8 @@ pub const MAX_NODES: usize = 5_000;
 
 /// The complete input of a run.
 ///
-/// Node indexes wrap around, and events planned after the fault phase are skipped. A plan therefore
-/// stays valid when it is shrunk.
+/// Node indexes wrap around. An operation is skipped if its `target` does not exist, and so is any
+/// event planned after the fault phase. A plan therefore stays valid when it is shrunk.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
@@ -511,7 +511,7 @@ impl Fault {
         use Fault::*;
         match self {
             Partition { from, to, .. } => from.iter().chain(to).copied().collect(),
-            StaggeredStalls { stalls } => stalls.iter().map(|c| c.node).collect(),
+            StaggeredStalls { stalls } => stalls.iter().map(|stall| stall.node).collect(),
             Crash { node, .. } | Restart { node, .. } | Pause { node, .. } | SlowProcess { node, .. } => vec![*node],
             ClockJump { node, .. } | DiskSlow { node, .. } | DiskFull { node, .. } | DiskRollback { node, .. } => {
                 vec![*node]
@@ -560,7 +560,7 @@ impl Fault {
             | RingPartition { duration_ms, .. } => *duration_ms,
             Redeliver { duration_ms, .. } | Suspend { duration_ms, .. } => *duration_ms,
             ReplaceMachine { down_ms, .. } => *down_ms,
-            StaggeredStalls { stalls } => stalls.iter().map(|c| c.until_ms).max().unwrap_or(0),
+            StaggeredStalls { stalls } => stalls.iter().map(|stall| stall.until_ms).max().unwrap_or(0),
         }
     }
 }

@@ -167,10 +167,10 @@ fn draw_periods(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt:
         bar(out, &Bar { at: from, until, x: x(node) - 16.0, width: 10.0, style: &style, tooltip: &tooltip })
     };
     let container =
-        |out: &mut String, node: usize, name: &str, until: u64, (from, image, row): (u64, String, usize)| {
+        |out: &mut String, node: usize, name: &str, until: u64, (from, image, lane): (u64, String, usize)| {
             let tooltip = format!("{name}: {image}");
             let style = format!("fill=\"{}\"", colour(&image, 62));
-            let x = x(node) + 10.0 + row as f64 * CONTAINER_WIDTH;
+            let x = x(node) + 10.0 + lane as f64 * CONTAINER_WIDTH;
             bar(out, &Bar { at: from, until, x, width: CONTAINER_WIDTH - 1.5, style: &style, tooltip: &tooltip })
         };
     for (at, mark) in &trace.marks {
@@ -195,9 +195,9 @@ fn draw_periods(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt:
                 }
                 if *is_running {
                     let taken: Vec<usize> =
-                        running.iter().filter(|((n, _), _)| n == node).map(|(_, (_, _, row))| *row).collect();
-                    let row = (0..).find(|row| !taken.contains(row)).unwrap_or(0);
-                    running.insert(key, (*at, image.clone(), row));
+                        running.iter().filter(|((n, _), _)| n == node).map(|(_, (_, _, lane))| *lane).collect();
+                    let lane = (0..).find(|lane| !taken.contains(lane)).unwrap_or(0);
+                    running.insert(key, (*at, image.clone(), lane));
                 }
             }
             TimelineEvent::Sent { .. } | TimelineEvent::Fault { .. } => {}

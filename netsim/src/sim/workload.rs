@@ -97,8 +97,8 @@ impl Workload {
     }
 }
 
-/// Returns whether a node removal through `node` could lose the quorum without `node` detecting
-/// that.
+/// Returns whether a node removal through `node` could destroy the quorum although `node` considers
+/// it safe.
 ///
 /// A node refuses to remove a voter that the majority needs, but it can only use its own view.
 /// That view is unreliable in three cases:

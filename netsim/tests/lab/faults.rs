@@ -153,7 +153,7 @@ fn invariants_hold_when_agents_are_upgraded_under_load() {
 }
 
 #[test]
-fn acknowledged_write_survives_loss_of_minority_with_receiver() {
+fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
     let Some(cluster) = Cluster::up(5) else { return };
     cluster.wait_voters(1, 5);
     let mut written = Vec::new();

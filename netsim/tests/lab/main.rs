@@ -8,9 +8,9 @@
 mod bench;
 mod chaos;
 mod demo_command;
+mod docker_cli;
 mod faults;
-mod itself;
 mod lifecycle;
 mod mesh;
+mod setup_teardown;
 mod support;
-mod tools;

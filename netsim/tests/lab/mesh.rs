@@ -177,7 +177,7 @@ fn no_avoidable_failure_when_replicas_exit_immediately() {
     );
 }
 
-/// A layer 4 port cannot save a connection to a failed node, but an HTTP-aware port retries the
+/// A layer 4 port cannot recover a connection to a failed node, but an HTTP-aware port retries the
 /// request on another replica. The kernel keeps forwarding while its agent is dead.
 #[test]
 fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {

@@ -69,7 +69,8 @@ fn plan_with_unknown_key_is_rejected() {
     }
 }
 
-/// Until then the founder is the only voter, and losing it permanently would lose the cluster.
+/// Until the voter set grows, the first node is the only voter. If it failed permanently, the
+/// cluster could not elect a leader.
 #[test]
 fn new_cluster_has_three_voters_within_one_second() {
     for seed in 1..21 {

@@ -50,7 +50,7 @@ pub fn wait_for_convergence(lab: &Lab, traces: &mut [TraceReader]) -> Result<Dur
 /// Returns the invariant id and a description of the first condition that is not met yet.
 fn first_unmet_condition(lab: &Lab, traces: &[TraceReader]) -> Option<(&'static str, String)> {
     let now = wall_ms();
-    let leaders = traces.iter().filter(|t| t.state.lease.is_some_and(|h| h.until_wall > now)).count();
+    let leaders = traces.iter().filter(|t| t.state.lease.is_some_and(|lease| lease.until_wall > now)).count();
     if leaders != 1 {
         return Some(("L5", format!("{leaders} nodes hold the lease")));
     }

@@ -140,7 +140,7 @@ impl<'a> FaultInjector<'a> {
         http::request(&socket, "POST", &format!("/containers/{id}/kill"), None).map(drop)
     }
 
-    /// Returns the leader, as reported by the first available node that has one.
+    /// Returns the leader, as reported by the first available node that lists a leader.
     pub fn leader(&self) -> Option<usize> {
         let number = |node: &Value| node["Description"]["Hostname"].as_str()?.strip_prefix("node")?.parse().ok();
         let is_leader = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
@@ -154,8 +154,8 @@ impl<'a> FaultInjector<'a> {
 /// Returns the `(sender, receiver)` pairs whose packets the fault drops.
 fn blocked_pairs(fault: &Fault) -> Box<dyn Iterator<Item = (usize, usize)> + '_> {
     match fault {
-        Fault::Cut { from, to, bidirectional: both } => {
-            Box::new([(*from, *to)].into_iter().chain(both.then_some((*to, *from))))
+        Fault::Cut { from, to, bidirectional } => {
+            Box::new([(*from, *to)].into_iter().chain(bidirectional.then_some((*to, *from))))
         }
         Fault::Partition(left, right) => {
             Box::new(left.iter().flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)])))

@@ -122,8 +122,8 @@ fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> 
 fn describe_growth(usage: &[Vec<AgentUsage>]) -> String {
     let largest = |usage: &Vec<AgentUsage>| {
         let max_of = |field: fn(&AgentUsage) -> u64| usage.iter().map(field).max().unwrap_or_default();
-        let (resident_mib, open_files) = (max_of(|s| s.resident_mib), max_of(|s| s.open_files));
-        AgentUsage { resident_mib, open_files, disk_kib: max_of(|s| s.disk_kib) }
+        let (resident_mib, open_files) = (max_of(|u| u.resident_mib), max_of(|u| u.open_files));
+        AgentUsage { resident_mib, open_files, disk_kib: max_of(|u| u.disk_kib) }
     };
     match usage {
         [first, .., last] => format!("; largest agent: {} at the start, {} at the end", largest(first), largest(last)),

@@ -36,6 +36,7 @@ pub struct Operators {
     /// Names of zero-replica services that exist only to detect lost writes. Includes acknowledged
     /// writes and pending ones, which are on the disk of the node that received them.
     pub marker_services: Mutex<BTreeSet<String>>,
+    /// The number in the name of the next marker service.
     counter: AtomicU64,
     drained: Mutex<BTreeSet<usize>>,
 }
@@ -141,8 +142,8 @@ impl Operators {
         };
         count.fetch_add(1, Ordering::Relaxed);
         let reason = stderr.lines().next().filter(|_| outcome != CommandOutcome::Accepted).unwrap_or_default();
-        let is_relevant = |w: &&str| !matches!(*w, "-d" | "-q");
-        let argv = argv.into_iter().filter(is_relevant).map(|w| w.rsplit('/').next().unwrap_or(w));
+        let is_relevant = |arg: &&str| !matches!(*arg, "-d" | "-q");
+        let argv = argv.into_iter().filter(is_relevant).map(|arg| arg.rsplit('/').next().unwrap_or(arg));
         let short: Vec<&str> = argv.take(LOGGED_ARGS).collect();
         events.log("operator", format!("via n{node}: {}: {label} {reason}", short.join(" ")).trim_end());
         outcome

@@ -101,7 +101,7 @@ fn random_fault(rng: &mut Rng, nodes: usize) -> Fault {
 }
 
 impl Fault {
-    /// Returns the node that the fault occupies, if any. A node has at most one such fault at a
+    /// Returns the node that the fault affects, if any. A node has at most one such fault at a
     /// time.
     pub fn target(&self) -> Option<&Target> {
         match self {

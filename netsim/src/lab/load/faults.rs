@@ -33,8 +33,8 @@ impl Fault {
     pub const ALL: [Self; 3] = [Self::Replica, Self::Node, Self::Agent];
 
     /// Returns the time after the fault from which new requests must succeed. HTTP-aware ports also
-    /// save earlier requests by retrying them. If the agent proxies a node's connections, they fail
-    /// when the agent dies.
+    /// retry earlier requests, so that those succeed too. If the agent proxies a node's
+    /// connections, they fail when the agent dies.
     fn recovery_goal(self, kernel_mesh: bool) -> Duration {
         match self {
             Self::Replica => Duration::from_millis(500),

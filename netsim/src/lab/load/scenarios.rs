@@ -261,12 +261,12 @@ fn run_operation(
         },
         LoadScenario::Drain => {
             for node in 1..=lab.config.nodes {
-                let (from, name) = (node % lab.config.nodes + 1, format!("node{node}"));
-                lab.peer_ok(from, &["node", "update", "--availability", "drain", &name])?;
+                let (api_node, name) = (node % lab.config.nodes + 1, format!("node{node}"));
+                lab.peer_ok(api_node, &["node", "update", "--availability", "drain", &name])?;
                 wait_until(&format!("{name} runs no replica and the other nodes run five"), TIMEOUT, || {
-                    running_hosts(lab, from).is_ok_and(|hosts| hosts.len() == 5 && !hosts.contains(&name))
+                    running_hosts(lab, api_node).is_ok_and(|hosts| hosts.len() == 5 && !hosts.contains(&name))
                 })?;
-                lab.peer_ok(from, &["node", "update", "--availability", "active", &name])?;
+                lab.peer_ok(api_node, &["node", "update", "--availability", "active", &name])?;
             }
             // Move some replicas back to the nodes that are now empty.
             lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;

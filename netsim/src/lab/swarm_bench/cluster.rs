@@ -172,8 +172,8 @@ impl<'l> Cluster<'l> {
     }
 
     /// Updates a service's spec with one read request and one write request.
-    pub fn edit_spec(&self, name: &str, edit_spec: impl Fn(&mut Value)) -> Result<()> {
-        update_spec_via(&self.orchestrator.socket(self.lab, self.api_node), TIMEOUT, name, edit_spec)
+    pub fn edit_spec(&self, name: &str, edit: impl Fn(&mut Value)) -> Result<()> {
+        update_spec_via(&self.orchestrator.socket(self.lab, self.api_node), TIMEOUT, name, edit)
     }
 
     /// Tries to scale a service until one of `nodes` accepts the write. Returns the time that took,

@@ -51,7 +51,7 @@ pub fn run(config: &SwarmBenchConfig) -> Result<()> {
     let lab = LabConfig { nodes: NODES, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
     let mut lab = Lab::up_without_agents(lab)?;
     let image = cluster::preload(&lab, TAG)?;
-    let (mut report, busy) = (Report::default(), CpuStopwatch::start()?);
+    let (mut report, stopwatch) = (Report::default(), CpuStopwatch::start()?);
     let cpu_before = lab_cpu_s(&lab);
     let mut section = String::new();
     for round in 1..=config.rounds {
@@ -62,8 +62,8 @@ pub fn run(config: &SwarmBenchConfig) -> Result<()> {
         }
         // Save after every round, because a full run takes hours and may be interrupted.
         let lab_cpu = cpu_before.zip(lab_cpu_s(&lab)).map(|(before, after)| after - before);
-        let other_cores =
-            lab_cpu.map(|lab_cpu| ((busy.cpu_seconds().unwrap_or(lab_cpu) - lab_cpu) / busy.elapsed_s()).max(0.0));
+        let other_cores = lab_cpu
+            .map(|lab_cpu| ((stopwatch.cpu_seconds().unwrap_or(lab_cpu) - lab_cpu) / stopwatch.elapsed_s()).max(0.0));
         let json = report.json(&previous, describe_environment(config, other_cores)?);
         section = render_section(&json, &report);
         report::write(&config.docs, &json, &section)?;

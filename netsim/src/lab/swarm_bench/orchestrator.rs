@@ -129,8 +129,8 @@ pub fn reset_nodes(lab: &Lab) -> Result<()> {
     lab.heal()?;
     let clear = |node| reset_node(lab, node).with_context(|| format!("clearing node {node}"));
     std::thread::scope(|scope| {
-        let nodes: Vec<_> = (1..=lab.config.nodes).map(|node| scope.spawn(move || clear(node))).collect();
-        nodes.into_iter().try_for_each(|node| node.join().unwrap_or_else(|_| anyhow::bail!("a thread panicked")))
+        let threads: Vec<_> = (1..=lab.config.nodes).map(|node| scope.spawn(move || clear(node))).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|_| anyhow::bail!("a thread panicked")))
     })
 }
 

@@ -45,9 +45,9 @@ pub struct ConvergenceChecker {
     converged_versions: Vec<(u32, u64)>,
     last_activity_at: u64,
     /// The merged version vector of all nodes, sampled 10 to 20 seconds ago.
-    older_digest: VersionVector,
+    older_vector: VersionVector,
     /// The most recent sample of the merged version vector.
-    latest_digest: VersionVector,
+    latest_vector: VersionVector,
     /// For each invariant, the last time it did not hold yet, in seconds after the faults ended.
     pub recovery_secs: BTreeMap<&'static str, u64>,
     /// When the cluster converged. Set once it has stayed unchanged for long enough, which ends the
@@ -65,7 +65,7 @@ impl ConvergenceChecker {
     pub fn check(&mut self, ctx: &mut Context, nodes: &Nodes, records: &RecordChecker) {
         let since_faults_ended = ctx.now.saturating_sub(self.faults_end_at);
         let now = ctx.now;
-        self.sample_digests(nodes, now);
+        self.sample_version_vectors(nodes, now);
         let unmet = self.unmet_condition(nodes, now);
         // Keep the maximum, so that the extra time still applies after the failing rollout has
         // ended.
@@ -151,7 +151,7 @@ impl ConvergenceChecker {
     fn find_divergence(&self, nodes: &Nodes, now: u64, live: &[(usize, &Core)]) -> Option<String> {
         let (first, core) = live.first()?;
         // A log with no remaining records is in no node's version vector.
-        let union = merged_digest(nodes);
+        let union = merged_version_vector(nodes);
         let expiring = if live
             .iter()
             .all(|(_, other)| other.inspect().store().version_vector() == core.inspect().store().version_vector())
@@ -160,29 +160,30 @@ impl ConvergenceChecker {
         } else {
             self.expiring_logs(nodes, now, live)
         };
-        let before = self.older_digest.iter().filter(|(log, _)| union.contains_key(log));
+        let before = self.older_vector.iter().filter(|(log, _)| union.contains_key(log));
         let before = before.filter(|(log, _)| !expiring.contains(log));
         let before: Vec<(&LogId, &u32)> = before.collect();
         let unchanged_since_converged = self.converged_versions == store_versions(nodes);
         for (n, other) in live {
-            let other_digest = other.inspect().store().version_vector();
-            let missing = before.iter().find(|(log, number)| other_digest.get(log).is_none_or(|h| h < number));
+            let other_vector = other.inspect().store().version_vector();
+            let missing =
+                before.iter().find(|(log, number)| other_vector.get(log).is_none_or(|received| received < number));
             if let Some((log, number)) = missing {
                 let (author, generation) = (nodes.name(log.author), log.generation);
-                let received = other_digest.get(log).copied().unwrap_or(0);
+                let received = other_vector.get(log).copied().unwrap_or(0);
                 let text =
                     format!("n{n} has {received} of the {number} writes of {author} in generation {generation:x}");
                 return Some(text + &describe_remaining_records(nodes, now, live, **log, received));
             }
-            if unchanged_since_converged && core.inspect().store().version_vector() == other_digest
+            if unchanged_since_converged && core.inspect().store().version_vector() == other_vector
                 || has_failing_service(nodes)
             {
                 continue;
             }
-            let comparable = |digest: &VersionVector| -> Vec<(LogId, u32)> {
-                digest.iter().filter(|(log, _)| !expiring.contains(log)).map(|(log, number)| (*log, *number)).collect()
+            let comparable = |vector: &VersionVector| -> Vec<(LogId, u32)> {
+                vector.iter().filter(|(log, _)| !expiring.contains(log)).map(|(log, number)| (*log, *number)).collect()
             };
-            if comparable(core.inspect().store().version_vector()) != comparable(other_digest) {
+            if comparable(core.inspect().store().version_vector()) != comparable(other_vector) {
                 return Some(format!("n{first} and n{n} have different digests"));
             }
             // One node may have collected a tombstone that the other still has.
@@ -199,7 +200,8 @@ impl ConvergenceChecker {
         None
     }
 
-    /// Returns the logs that contain only tombstones on whose expiry the clocks disagree.
+    /// Returns the logs that contain only tombstones, which have expired by some nodes' clocks but
+    /// not yet by others.
     ///
     /// A node whose clock is ahead, or was ahead earlier (seed 20148, profile swarm, 600 s), has
     /// already collected them. The other nodes will do so later. The clocks of stopped nodes count
@@ -208,30 +210,30 @@ impl ConvergenceChecker {
         let retention = self.tombstone_retention;
         let wall = |n: usize| nodes[n].clock.now(now).wall;
         let latest = nodes.iter().map(|node| node.clock.latest_wall(now)).max().unwrap_or(WallTime(0));
-        let mut alive = BTreeSet::new();
+        let mut unexpired = BTreeSet::new();
         let mut disputed = BTreeSet::new();
         for (n, core) in live {
             for record in core.inspect().store().records() {
                 let (log, at) = (record.position().0, record.stamp.hlc.wall());
                 if record.value.is_some() || latest.since(at) < retention {
-                    alive.insert(log);
+                    unexpired.insert(log);
                 } else if wall(*n).since(at) < retention + COLLECTION_DELAY {
                     disputed.insert(log);
                 }
             }
         }
-        &disputed - &alive
+        &disputed - &unexpired
     }
 
     /// Samples the merged version vector every ten seconds. Every node must catch up with a sample
     /// before the next one.
-    fn sample_digests(&mut self, nodes: &Nodes, now: u64) {
+    fn sample_version_vectors(&mut self, nodes: &Nodes, now: u64) {
         if !(now / 1_000_000).is_multiple_of(10) {
             return;
         }
-        let latest = std::mem::take(&mut self.latest_digest);
-        self.older_digest = latest;
-        self.latest_digest = merged_digest(nodes);
+        let latest = std::mem::take(&mut self.latest_vector);
+        self.older_vector = latest;
+        self.latest_vector = merged_version_vector(nodes);
     }
 }
 
@@ -293,7 +295,7 @@ fn describe_remaining_records(nodes: &Nodes, now: u64, live: &[(usize, &Core)], 
     text
 }
 
-fn merged_digest(nodes: &Nodes) -> VersionVector {
+fn merged_version_vector(nodes: &Nodes) -> VersionVector {
     let mut union = VersionVector::new();
     for (_, core) in nodes.running_cores() {
         for (log, number) in core.inspect().store().version_vector() {

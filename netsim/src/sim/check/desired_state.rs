@@ -81,10 +81,12 @@ pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'st
         };
         let paused = service.rollout.as_ref().filter(|r| r.state.is_paused());
         // While an update is paused, its failed tasks are replaced with the previous revision.
-        let before =
+        let previous_spec =
             paused.filter(|r| r.state == RolloutState::Paused).and_then(|r| core.inspect().parsed_spec(r.from?));
         let image_works = match paused {
-            Some(_) => before.is_some_and(|spec| is_working_image(&spec.task.container.image) && fits_anywhere(spec)),
+            Some(_) => {
+                previous_spec.is_some_and(|spec| is_working_image(&spec.task.container.image) && fits_anywhere(spec))
+            }
             None => image_works,
         };
         // Every task must have the current spec, except on a node that accepts no new tasks.

@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Upper bound on how far the HLC advances in one run without the wall clock. It adds one tick per
-/// write and 16 ms per restart.
+/// Upper bound on how far the HLC can get ahead of the wall clock in one run. The HLC adds one tick
+/// per write and 16 ms per restart.
 const MAX_HLC_INCREMENT: Duration = Duration::from_secs(60);
 
 /// The stamp of the latest deletion of each key.
@@ -66,7 +66,7 @@ pub struct RecordChecker {
     /// Each node's records at that check, sorted by key.
     records: Vec<Vec<Arc<Record>>>,
     /// Each node's version vector when it was last checked.
-    checked_digests: Vec<VersionVector>,
+    checked_vectors: Vec<VersionVector>,
     /// Every write by author and sequence number: its key, its stamp, and whether it is a node
     /// removal.
     written: BTreeMap<(NodeId, u64), (Key, Stamp, bool)>,
@@ -88,7 +88,7 @@ impl RecordChecker {
             durable: (0..nodes).map(|_| VersionHistory::default()).collect(),
             checked_changes: vec![None; nodes],
             records: vec![Vec::new(); nodes],
-            checked_digests: vec![VersionVector::new(); nodes],
+            checked_vectors: vec![VersionVector::new(); nodes],
             written: BTreeMap::new(),
             tombstones: Tombstones::default(),
             task_statuses: BTreeMap::new(),
@@ -100,7 +100,7 @@ impl RecordChecker {
     /// Forgets the in-memory history of node `n`, whose process is about to end.
     pub fn on_process_end(&mut self, n: usize) {
         self.versions[n].clear();
-        self.checked_digests[n].clear();
+        self.checked_vectors[n].clear();
         self.checked_changes[n] = None;
         self.records[n].clear();
     }
@@ -124,13 +124,13 @@ impl RecordChecker {
         self.checked_changes[n] = Some(core.change_count());
         let may_collect = self.may_collect(ctx, nodes, n);
         let max_timestamp = max_timestamp(ctx, nodes, n);
-        let (id, core) = (nodes[n].id, core.inspect().store());
+        let (id, store) = (nodes[n].id, core.inspect().store());
         let history = &mut self.versions[n];
         let mut violation = None;
         let mut collected = 0;
         let records = &mut self.records[n];
-        let mut before = std::mem::replace(records, Vec::with_capacity(core.len())).into_iter().peekable();
-        for r in core.shared_records() {
+        let mut before = std::mem::replace(records, Vec::with_capacity(store.len())).into_iter().peekable();
+        for r in store.shared_records() {
             while before.next_if(|old| !Arc::ptr_eq(old, r) && old.key <= r.key).is_some() {}
             if let Some(checked) = before.next_if(|old| Arc::ptr_eq(old, r)) {
                 records.push(checked);
@@ -143,11 +143,11 @@ impl RecordChecker {
                 break;
             }
         }
-        let excess = history.len().saturating_sub(core.len());
+        let excess = history.len().saturating_sub(store.len());
         if excess > 0 && violation.is_none() {
             let tombstones = &self.tombstones;
             violation = history.check_missing_keys(
-                |key| core.record(key).is_some(),
+                |key| store.record(key).is_some(),
                 |key| tombstones.last(key, id),
                 may_collect,
             );
@@ -178,21 +178,21 @@ impl RecordChecker {
         // write.
         let rolled_back: BTreeSet<NodeId> = nodes.iter().filter(|node| node.was_restored).map(|node| node.id).collect();
         let Some(core) = nodes[n].core.as_ref() else { return };
-        let checked_up_to = &mut self.checked_digests[n];
+        let checked_up_to = &mut self.checked_vectors[n];
         let mut violation = None;
-        let mut overruled = false;
+        let mut overridden = false;
         for (log, number) in core.inspect().store().version_vector() {
             let from = checked_up_to.insert(*log, *number).unwrap_or(0);
             if from >= *number || rolled_back.contains(&log.author) {
                 continue;
             }
             let claimed = (log.author, log.seq(from + 1))..=(log.author, log.seq(*number));
-            for ((_, seq), (key, stamp, is_final)) in self.written.range(claimed) {
+            for ((_, seq), (key, stamp, is_node_removal)) in self.written.range(claimed) {
                 let stored = core.inspect().store().record(key).map(|r| version(r.value.as_ref(), r.stamp));
                 let removed = self.tombstones.last(key, nodes[n].id);
                 let gone = stored.is_none() && removed.is_some_and(|t| t >= *stamp);
-                overruled |= stored.is_some_and(|(_, stored)| stored.term > stamp.term && stored.hlc < stamp.hlc);
-                if !gone && stored.is_none_or(|stored| stored < (*is_final, *stamp)) {
+                overridden |= stored.is_some_and(|(_, stored)| stored.term > stamp.term && stored.hlc < stamp.hlc);
+                if !gone && stored.is_none_or(|stored| stored < (*is_node_removal, *stamp)) {
                     let stored = stored.map(|(_, stamp)| stamp);
                     violation = Some(format!(
                         "the version vector of n{n} covers {log:?} up to {number}, but n{n} has {stored:?} of {key:?} instead of {stamp:?} from write {seq}"
@@ -200,7 +200,7 @@ impl RecordChecker {
                 }
             }
         }
-        if overruled {
+        if overridden {
             ctx.coverage.hit("a write from a later term overrode a newer write from an earlier term");
         }
         if let Some(text) = violation {
@@ -210,8 +210,8 @@ impl RecordChecker {
 
     /// Records a new write by a node, and checks P3 if it is a task status.
     pub fn record_write(&mut self, ctx: &mut Context, nodes: &Nodes, record: &Record) {
-        let is_final = version(record.value.as_ref(), record.stamp).0;
-        let entry = (record.key.clone(), record.stamp, is_final);
+        let is_node_removal = version(record.value.as_ref(), record.stamp).0;
+        let entry = (record.key.clone(), record.stamp, is_node_removal);
         self.written.insert((record.stamp.author, record.seq), entry);
         if record.value.is_none() {
             let is_rejected = is_stamp_rejected(ctx, nodes, record.stamp);

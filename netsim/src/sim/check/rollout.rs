@@ -41,7 +41,7 @@ impl BudgetChecker {
         // It is enough that the replacement was running when the leader ordered the stop, even if
         // it has exited since.
         let ran = |s: &TaskStatus| matches!(s.phase, TaskPhase::Running | TaskPhase::Complete) || s.ever_failed();
-        let is_successor = |t: &Task| {
+        let is_replacement = |t: &Task| {
             let status = core.inspect().store().status(t.id);
             let serves = t.desired.is_live() && status.is_some_and(ran);
             let ended = |s: &TaskStatus| matches!(s.phase, TaskPhase::Complete | TaskPhase::Failed);
@@ -50,13 +50,13 @@ impl BudgetChecker {
         };
         // Without a health check, a task counts as serving as soon as it starts. It may have exited
         // after the leader saw that.
-        let has_successor = core.inspect().store().tasks().any(is_successor);
+        let has_replacement = core.inspect().store().tasks().any(is_replacement);
         check_deregistered(ctx, nodes, n, &task);
         if !replaced {
             return;
         }
-        self.load_budget(nodes, n, task.service);
-        if has_successor || is_served(nodes, now, task.service, task.slot, id) {
+        self.load_revisions(nodes, n, task.service);
+        if has_replacement || is_served(nodes, now, task.service, task.slot, id) {
             if self.budgets.starts_first_only_for_drain(&task) {
                 ctx.coverage.hit("a drain used start-first for a service that updates stop-first");
             }
@@ -87,7 +87,7 @@ impl BudgetChecker {
         self.budgets.prune(|service, slot| is_disruption_over(nodes, now, service, slot));
     }
 
-    fn load_budget(&mut self, nodes: &Nodes, n: usize, service: ServiceId) {
+    fn load_revisions(&mut self, nodes: &Nodes, n: usize, service: ServiceId) {
         let Some(core) = nodes[n].core.as_ref() else { return };
         for revision in core.inspect().store().revisions(service) {
             self.budgets.add_revision(service, revision.id, &revision.spec_json);

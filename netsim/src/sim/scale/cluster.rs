@@ -200,7 +200,7 @@ impl BenchCluster {
                 metrics.watch(&self.world.cluster.nodes, start, key.clone(), version.unwrap_or_default());
             }
             self.run(10 * SECOND);
-            let reached = self.world.cluster.metrics.as_ref().map(|g| g.reached.clone()).unwrap_or_default();
+            let reached = self.world.cluster.metrics.as_ref().map(|m| m.reached.clone()).unwrap_or_default();
             durations.extend(reached.into_iter().map(|at| at.map_or(TIMEOUT_US, |at| at - start)));
         }
         if let Some(metrics) = &mut self.world.cluster.metrics {
@@ -224,11 +224,11 @@ impl BenchCluster {
             let others = self.size() - 1;
             let all_detected = move |c: &Self| {
                 let downs =
-                    c.world.cluster.metrics.iter().flat_map(|g| &g.downs).filter(|(.., subject)| *subject == id);
+                    c.world.cluster.metrics.iter().flat_map(|m| &m.downs).filter(|(.., subject)| *subject == id);
                 downs.map(|(_, observer, _)| *observer).collect::<BTreeSet<_>>().len() == others
             };
             self.run_until(TIMEOUT_US, 100 * MS, all_detected);
-            let downs = self.world.cluster.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
+            let downs = self.world.cluster.metrics.as_mut().map(|m| std::mem::take(&mut m.downs)).unwrap_or_default();
             let mut first = vec![None; self.size()];
             for (at, observer, subject) in downs {
                 if subject == id {
@@ -248,7 +248,7 @@ impl BenchCluster {
     /// Returns and resets the number of "node down" notices. They are false positives if all nodes
     /// were running.
     fn take_down_count(&mut self) -> usize {
-        self.world.cluster.metrics.as_mut().map_or(0, |g| std::mem::take(&mut g.downs).len())
+        self.world.cluster.metrics.as_mut().map_or(0, |m| std::mem::take(&mut m.downs).len())
     }
 
     /// Runs for `secs` seconds without crashes, and returns how often a node was marked down.
@@ -271,7 +271,7 @@ impl BenchCluster {
             let end = self.world.ctx.now;
             recovery_times.push(self.run_until(30 * SECOND, 10 * MS, Self::membership_is_complete) - end);
             self.run(3 * SECOND);
-            let downs = self.world.cluster.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
+            let downs = self.world.cluster.metrics.as_mut().map(|m| std::mem::take(&mut m.downs)).unwrap_or_default();
             detected += usize::from(downs.iter().any(|(.., subject)| *subject == id));
             false_positives += downs.iter().filter(|(.., subject)| *subject != id).count();
         }
@@ -329,7 +329,7 @@ impl BenchCluster {
             .find(|(n, core)| {
                 core.inspect().is_active_leader(self.world.cluster.nodes[*n].clock.now(self.world.ctx.now).mono)
             })
-            .map(|l| l.0)
+            .map(|(n, _)| n)
     }
 
     /// Returns the violation that stopped the simulation, if any.

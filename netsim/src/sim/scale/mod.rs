@@ -177,7 +177,7 @@ fn format_idle_traffic(traffic: &IdleTraffic) -> String {
 
 /// Formats the results as a Markdown table with one column per cluster size.
 pub fn table(measurements: &[Measurement]) -> String {
-    let mut sizes: Vec<usize> = measurements.iter().map(|f| f.nodes).collect();
+    let mut sizes: Vec<usize> = measurements.iter().map(|m| m.nodes).collect();
     sizes.dedup();
     let mut rows: Vec<&str> = Vec::new();
     for measurement in measurements {
@@ -194,8 +194,8 @@ pub fn table(measurements: &[Measurement]) -> String {
     for row in rows {
         let _ = write!(text, "\n| {row} |");
         for size in &sizes {
-            let found = measurements.iter().find(|f| f.row == row && f.nodes == *size);
-            let _ = write!(text, " {} |", found.map_or("", |f| f.text.as_str()));
+            let found = measurements.iter().find(|m| m.row == row && m.nodes == *size);
+            let _ = write!(text, " {} |", found.map_or("", |m| m.text.as_str()));
         }
     }
     text.push('\n');

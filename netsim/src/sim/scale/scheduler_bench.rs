@@ -51,7 +51,7 @@ fn addr(n: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 7_373))
 }
 
-fn boot(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
+fn boot_config(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
     let join_secret = if members.is_none() { "secret".to_owned() } else { String::new() };
     let first = FirstBoot { members, join_secret, availability: Availability::Active, labels: BTreeMap::new() };
     Boot {
@@ -69,11 +69,11 @@ fn boot(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
     }
 }
 
-fn entry(n: usize) -> MemberEntry {
+fn member_entry(n: usize) -> MemberEntry {
     MemberEntry { node: id(n), addr: addr(n), generation: 1, incarnation: 0, state: MemberState::Alive }
 }
 
-fn engine() -> EngineInfo {
+fn engine_info() -> EngineInfo {
     EngineInfo {
         version: "28.2".into(),
         os: "linux".into(),
@@ -123,21 +123,23 @@ fn create(n: usize, replicas: u64) -> Event {
 /// Schedules `tasks` tasks of ten services on `nodes` nodes. `cpu` returns the CPU seconds used by
 /// this process. Returns `None` if a core fails to boot.
 pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingResult> {
-    let mut leader = BenchNode { core: Core::boot(boot(0, None), clock_at(0)).ok()?, now: 0 };
+    let mut leader = BenchNode { core: Core::boot(boot_config(0, None), clock_at(0)).ok()?, now: 0 };
     leader.execute_effects();
-    leader.dispatch(Event::Engine(EngineEvent::Reachable(engine())));
+    leader.dispatch(Event::Engine(EngineEvent::Reachable(engine_info())));
     leader.wake_until(200 * MS);
     for n in 1..nodes {
-        let mut other =
-            BenchNode { core: Core::boot(boot(n, Some(vec![entry(0)])), clock_at(leader.now)).ok()?, now: leader.now };
+        let mut other = BenchNode {
+            core: Core::boot(boot_config(n, Some(vec![member_entry(0)])), clock_at(leader.now)).ok()?,
+            now: leader.now,
+        };
         other.execute_effects();
         // Push the records before and after the engine event, as a real node would, so that no
         // sequence number is missing.
         leader.receive_records(&other, id(n));
-        other.dispatch(Event::Engine(EngineEvent::Reachable(engine())));
+        other.dispatch(Event::Engine(EngineEvent::Reachable(engine_info())));
         leader.receive_records(&other, id(n));
     }
-    let members = (1..nodes).map(entry).collect();
+    let members = (1..nodes).map(member_entry).collect();
     let members_message = codec::encode(&Message::Members { members, reply_requested: false });
     leader.dispatch(Event::Message { from: id(1), bytes: members_message });
 

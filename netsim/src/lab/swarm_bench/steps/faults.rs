@@ -120,22 +120,22 @@ pub fn leader_crash(cluster: &Cluster) -> Result<Vec<Sample>> {
 
 /// Fails the leader and measures three times: until another manager accepts a change, until that
 /// change is applied, and until the leader's tasks run elsewhere.
-fn lose_leader(cluster: &Cluster, unplug: bool, leader_metrics: [Metric; 3]) -> Result<Vec<Sample>> {
+fn lose_leader(cluster: &Cluster, power_cut: bool, leader_metrics: [Metric; 3]) -> Result<Vec<Sample>> {
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
     create_canary(cluster, worker)?;
     let lost_ids = [cluster.node_id(leader)?];
     let others = cluster.managers_except(leader);
-    match unplug {
+    match power_cut {
         true => cluster.lab.set_link(leader, false)?,
         // Kill it before the first attempt. Otherwise it could accept the change and then lose it.
         false => kill_node(cluster.lab, leader)?,
     }
     let started_at = Instant::now();
-    // Killing the unplugged node's processes takes time, so do it in parallel with the write
-    // attempts.
+    // After a simulated power cut, the node's processes must still be killed. That takes time, so
+    // do it in parallel with the write attempts.
     let accepted_after = std::thread::scope(|scope| {
-        let killer = scope.spawn(|| if unplug { kill_node(cluster.lab, leader) } else { Ok(()) });
+        let killer = scope.spawn(|| if power_cut { kill_node(cluster.lab, leader) } else { Ok(()) });
         let accepted_after = cluster.wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2);
         killer.join().unwrap_or_else(|_| bail!("a thread panicked"))?;
         accepted_after?.context("no node accepted the change")
