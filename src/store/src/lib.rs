@@ -62,9 +62,6 @@ const DRIFT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(30);
 /// Maximum number of nodes whose clock drift is reported within one interval.
 const MAX_DRIFT_REPORTS: usize = 1_024;
-/// Prefix of the version vector entries of early agent versions, which had one entry for each
-/// author.
-const LEGACY_VERSION_PREFIX: u8 = b'd';
 
 /// Moves a record to the heap. The agent uses `Arc::new`. The simulator, which runs many cores in
 /// one process, can use it to share one copy of identical records.
@@ -191,7 +188,6 @@ impl Store {
             outputs: VecDeque::new(),
         };
         let mut logs = VersionVector::new();
-        let mut legacy_entries = Vec::new();
         for (key, bytes) in durable {
             let error = |reason| LoadError::Record { key: key.clone(), reason };
             match key.split_first() {
@@ -212,15 +208,9 @@ impl Store {
                     let log: LogId = codec::decode(log, 64).map_err(error)?;
                     logs.insert(log, codec::decode(bytes, 64).map_err(error)?);
                 }
-                Some((&LEGACY_VERSION_PREFIX, author)) => {
-                    let author: NodeId = codec::decode(author, 64).map_err(error)?;
-                    let number: u64 = codec::decode(bytes, 64).map_err(error)?;
-                    legacy_entries.push((key.clone(), LogId { author, generation: 0 }, number as u32));
-                }
                 _ => {}
             }
         }
-        store.migrate_legacy_versions(legacy_entries, &mut logs);
         for (log, number) in logs {
             if log.author == me {
                 store.previous_generations.insert(log.generation, number);
@@ -248,19 +238,6 @@ impl Store {
         store.possibly_empty_logs.clear();
         store.peer_progress.set_tracked_logs(BTreeSet::from([store.own_log]));
         Ok(store)
-    }
-
-    /// Migrates the version vector entries of early agent versions to logs of generation 0.
-    fn migrate_legacy_versions(&mut self, legacy_entries: Vec<(Vec<u8>, LogId, u32)>, logs: &mut VersionVector) {
-        let mut writes = Vec::with_capacity(2 * legacy_entries.len());
-        for (key, log, number) in legacy_entries {
-            writes.push((key, None));
-            writes.push((disk_log_key(log), Some(codec::encode(&number))));
-            logs.insert(log, number);
-        }
-        if !writes.is_empty() {
-            self.outputs.push_back(Output::Persist(writes));
-        }
     }
 
     // Reads

@@ -288,26 +288,6 @@ fn versions_with_equal_stamps_resolve_identically_on_all_nodes() {
     cluster.assert_converged();
 }
 
-#[test]
-fn legacy_version_vector_loads_as_generation_zero() {
-    let mut cluster = TestCluster::new(1);
-    let now = cluster.now();
-    let author = NodeId::from_u128(1_000);
-    let record = Record { seq: 7, ..node_spec_record(1_000, 1, now) };
-    let disk = cluster.disks.get_mut(&node(1)).unwrap();
-    disk.insert(disk_record_key(&record.key), codec::encode(&record));
-    disk.insert([&[LEGACY_VERSION_PREFIX], codec::encode(&author).as_slice()].concat(), codec::encode(&9u64));
-    for _ in 0..2 {
-        cluster.restart(node(1));
-        assert_eq!(
-            cluster.stores[&node(1)].version_vector(),
-            &VersionVector::from([(LogId { author, generation: 0 }, 9)])
-        );
-        cluster.process_outputs(node(1));
-    }
-    assert!(!cluster.disks[&node(1)].keys().any(|key| key.first() == Some(&LEGACY_VERSION_PREFIX)));
-}
-
 /// Regression test from the fuzz target `disk`: the timestamp of the next write overflowed.
 #[test]
 fn load_rejects_impossible_timestamp() {
