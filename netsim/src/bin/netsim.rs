@@ -387,11 +387,13 @@ fn measure_detection_rates(seeds: u64, jobs: usize) -> Result<()> {
     }
     let executable = std::env::current_exe()?;
     let bugs = Mutex::new(detectable_bugs());
+    // A guard that is created in a `while let` condition would stay locked during the loop's body.
+    let next_bug = || bugs.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next();
     let missed = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                while let Some(bug) = bugs.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next() {
+                while let Some(bug) = next_bug() {
                     let mut child = std::process::Command::new(&executable);
                     child.args(["injected", "--bug", bug.name(), "--seeds", &seeds.to_string()]);
                     // Hide panic messages. A panic in a core is reported on stdout as a violation.
