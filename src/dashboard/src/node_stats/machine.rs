@@ -107,7 +107,7 @@ mod tests {
     fn used_memory_is_total_minus_available() {
         let text = "MemTotal:        1000 kB\nMemFree:          100 kB\nMemAvailable:     600 kB\n";
         assert_eq!(parse_memory(text), Some(Utilization { used: 400 * 1024, total: 1_000 * 1024 }));
-        assert_eq!(parse_memory("old kernels have no MemAvailable"), None, "the required fields are missing");
+        assert_eq!(parse_memory("MemTotal: 1000 kB\n"), None, "old kernels have no MemAvailable");
         assert_eq!(parse_memory("MemTotal: many\nMemAvailable: few\n"), None);
     }
 
