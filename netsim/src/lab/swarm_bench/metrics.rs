@@ -156,6 +156,15 @@ pub const IDLE_BYTES_LEADER: Metric =
 pub const IDLE_BYTES_WORKER: Metric =
     Metric { name: "- network traffic of a worker", unit: "kB/min", goal: Some(60.0) };
 
+/// The metrics in the README's table, each with a label that needs no surrounding rows.
+pub const SUMMARY: &[(Metric, &str)] = &[
+    (CREATE_50, "Start 50 replicas"),
+    (ROLLING_10, "Update 10 replicas, one at a time (monitor 100 ms)"),
+    (WORKER_POWER, "Replace the tasks of a worker that lost power"),
+    (LEADER_TASKS, "Replace the tasks of a leader that lost power"),
+    (IDLE_MEMORY_WORKER, "Memory added to an idle worker"),
+];
+
 /// All metrics, in table order.
 pub const ALL: &[Metric] = &[
     FORMED,

@@ -127,26 +127,20 @@ pub fn table(report: &Value) -> String {
     text
 }
 
-/// Renders the short table for the README. It has the metrics with a goal, and the parent row of
-/// each such sub-row (a name that starts with `-`).
+/// Renders the short table for the README: the rows of [`metrics::SUMMARY`] that `report` contains.
 pub fn summary_table(report: &Value) -> String {
-    let rows: Vec<&Value> = report["rows"].as_array().into_iter().flatten().collect();
-    let name = |row: &Value| row["name"].as_str().unwrap_or_default().to_owned();
-    let is_sub_row = |row: &&&Value| name(row).starts_with('-');
     let mut text = String::from("| | Swarm | peer | peer / Swarm |\n|---|---|---|---|\n");
-    for (index, row) in rows.iter().enumerate() {
-        let has_goal = |row: &Value| !row["goal"].is_null();
-        let sub_row_has_goal = !name(row).starts_with('-')
-            && rows[index + 1..].iter().take_while(is_sub_row).any(|sub_row| has_goal(sub_row));
-        if has_goal(row) || sub_row_has_goal {
-            let side = |side: &str| match row[side].as_f64() {
-                Some(median) => format!("{} {}", format_number(median), row["unit"].as_str().unwrap_or_default()),
-                None if row[format!("{side}_runs")]["runs"] == 0 => "not measured".to_owned(),
-                None => "never".to_owned(),
-            };
-            let ratio = row["ratio"].as_f64().map_or("-".to_owned(), ratio_text);
-            text += &format!("| {} | {} | {} | {ratio} |\n", name(row), side("swarm"), side("peer"));
-        }
+    for (metric, label) in metrics::SUMMARY {
+        let Some(row) = report["rows"].as_array().into_iter().flatten().find(|row| row["name"] == metric.name) else {
+            continue;
+        };
+        let side = |side: &str| match row[side].as_f64() {
+            Some(median) => format!("{} {}", format_number(median), metric.unit),
+            None if row[format!("{side}_runs")]["runs"] == 0 => "not measured".to_owned(),
+            None => "never".to_owned(),
+        };
+        let ratio = row["ratio"].as_f64().map_or("-".to_owned(), ratio_text);
+        text += &format!("| {label} | {} | {} | {ratio} |\n", side("swarm"), side("peer"));
     }
     text
 }
@@ -320,20 +314,12 @@ mod tests {
     }
 
     #[test]
-    fn summary_has_rows_with_goals_and_their_parents() {
-        let row = |name: &str, goal: Value| json!({"name": name, "unit": "s", "swarm": 2.0, "peer": 1.0, "ratio": 0.5, "goal": goal});
-        let rows = [
-            row("a", json!(1)),
-            row("b", json!(null)),
-            row("- of b", json!(null)),
-            row("c", json!(null)),
-            row("- of c", json!(3)),
-        ];
-        let short = summary_table(&json!({ "rows": rows }));
-        let names: Vec<&str> = short.lines().skip(2).map(|line| line.split('|').nth(1).unwrap().trim()).collect();
-        assert_eq!(names, ["a", "c", "- of c"]);
-        let failed = json!({"name": "d", "unit": "s", "peer": 1.0, "goal": 1, "swarm_runs": {"runs": 0}});
-        assert!(summary_table(&json!({ "rows": [failed] })).ends_with("| d | not measured | 1 s | - |\n"));
+    fn summary_has_only_selected_rows_with_their_labels() {
+        let json = report(&[(metrics::CREATE_1, &[Some(2.0)], &[Some(1.0)]), (metrics::CREATE_50, &[], &[Some(1.0)])])
+            .json(&Value::Null, json!({}));
+        let summary = summary_table(&json);
+        let rows: Vec<&str> = summary.lines().skip(2).collect();
+        assert_eq!(rows, ["| Start 50 replicas | not measured | 1 s | - |"]);
     }
 
     #[test]
