@@ -7,7 +7,7 @@ use crate::support::cli::{CliCommand, CliHarness, docker};
 use crate::support::require_program;
 use std::collections::{BTreeMap, BTreeSet};
 
-const COMPAT_DOC: &str = include_str!("../../docs/compat.md");
+const COMPAT_DOC: &str = include_str!("../../docs/reference/compatibility.md");
 const STACK: &str = "services: {web: {image: 'demo/greeter:1', deploy: {update_config: {monitor: 100ms}}}}\n";
 
 /// Returns the documented flags, keyed by command (for example "service create").

@@ -229,7 +229,7 @@ mod tests {
     /// Skips the `docker swarm` sections, because `peer` has no such commands.
     #[test]
     fn flags_documented_as_unsupported_are_rejected_by_name() {
-        let document = include_str!("../../../docs/compat.md");
+        let document = include_str!("../../../docs/reference/compatibility.md");
         let mut checked = 0;
         for section in document.split("\n### docker ").skip(1) {
             let (command, text) = section.split_once('\n').unwrap();
