@@ -56,14 +56,6 @@ pub use system::*;
 pub use task::*;
 pub use token::*;
 
-/// Temporary alias of [`percent_encode`].
-pub use self::percent_encode as escaped;
-
-/// The prefix of the error message that `/peer` endpoints return on a standby node.
-///
-/// Temporary: clients should match on [`ErrorCode::Standby`].
-pub const ON_STANDBY: &str = "this node is on standby";
-
 /// Percent-encodes `text` for use as one path segment or one query value.
 pub fn percent_encode(text: &str) -> String {
     /// Everything except the unreserved characters of RFC 3986.

@@ -1,12 +1,12 @@
 //! `peer cert`: client certificates for remote access to the API over TCP.
 
-use super::client::{ApiError, Client, escaped, with_query};
+use super::client::{ApiError, Client, with_query};
 use super::console::Console;
 use super::error::CliError;
 use super::list::{self, ListArgs, Row};
 use super::units;
 use clap::{Args, Subcommand};
-use peer_api_types::{ClientCert, ErrorBody, IssueCertRequest, IssueCertResponse, UpdateResponse};
+use peer_api_types::{ClientCert, ErrorBody, IssueCertRequest, IssueCertResponse, UpdateResponse, percent_encode};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) 
         CertCommand::Ls(args) => ls(&args.list, client, console).await,
         CertCommand::Revoke(args) => {
             let force: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
-            let path = with_query(&format!("/peer/certs/{}/revoke", escaped(&args.name)), force);
+            let path = with_query(&format!("/peer/certs/{}/revoke", percent_encode(&args.name)), force);
             let response: UpdateResponse = client.post_empty(&path).await.map_err(|error| match error {
                 error if error.is_not_found() => {
                     CliError::new(format!("no such client: {}: no certificate was issued to it", args.name))
@@ -84,7 +84,7 @@ pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) 
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.reject_filters("clients")?;
-    let certs: Vec<ClientCert> = client.get_as("/peer/certs").await?;
+    let certs: Vec<ClientCert> = client.get("/peer/certs").await?;
     let row = |cert: ClientCert| {
         let status = if cert.revoked { "revoked" } else { "valid" };
         let ago = |time: &str| units::format_ago(time, console.now());
@@ -112,7 +112,7 @@ async fn issue(args: &IssueArgs, client: &Client, console: &mut Console) -> Resu
         return Err(CliError::new(format!("{} already exists", dir.join(name).display()))
             .hint("choose another directory: --out DIR"));
     }
-    let response = client.post_as("/peer/certs", &IssueCertRequest { name: args.client.clone() }).await;
+    let response = client.post("/peer/certs", &IssueCertRequest { name: args.client.clone() }).await;
     let response: IssueCertResponse = response.map_err(|error| error_for_flag("--client", error))?;
     console.print_warnings(&response.warnings);
     for (name, pem) in files.into_iter().zip([response.ca, response.cert, response.key]) {

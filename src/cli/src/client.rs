@@ -10,8 +10,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-pub use peer_api_types::escaped;
-use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, ResourceRef};
+use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, ResourceRef, percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -197,18 +196,12 @@ impl Client {
     }
 
     /// Sends a GET request and parses the response.
-    pub async fn get_as<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
         parse_response(&self.get_text(path).await?)
     }
 
-    /// Like [`Self::get_as`], but also returns the response text, for `inspect` to print verbatim.
-    pub async fn get_with_text<T: DeserializeOwned>(&self, path: &str) -> ApiResult<(T, String)> {
-        let text = self.get_text(path).await?;
-        Ok((parse_response(&text)?, text))
-    }
-
-    /// Like [`Self::get_as`], with a custom timeout and an optional `X-Registry-Auth` header.
-    pub async fn get_with_timeout_as<T: DeserializeOwned>(
+    /// Like [`Self::get`], with a custom timeout and an optional `X-Registry-Auth` header.
+    pub async fn get_with_timeout<T: DeserializeOwned>(
         &self,
         path: &str,
         auth: Option<&str>,
@@ -218,12 +211,12 @@ impl Client {
     }
 
     /// Sends a POST request with a JSON body and parses the response.
-    pub async fn post_as<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> ApiResult<T> {
-        self.post_with_auth_as(path, body, None).await
+    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> ApiResult<T> {
+        self.post_with_auth(path, body, None).await
     }
 
-    /// Like [`Self::post_as`], with `auth` as the `X-Registry-Auth` header.
-    pub async fn post_with_auth_as<T: DeserializeOwned>(
+    /// Like [`Self::post`], with `auth` as the `X-Registry-Auth` header.
+    pub async fn post_with_auth<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
@@ -241,7 +234,7 @@ impl Client {
     }
 
     /// Sends a DELETE request and parses the response.
-    pub async fn delete_as<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
+    pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
         parse_response(&self.send(Method::DELETE, path, None, None, TIMEOUT).await?)
     }
 
@@ -501,7 +494,7 @@ fn is_root() -> bool {
 
 /// Returns the API path of a service, given its name or id.
 pub fn service_path(service: &str) -> String {
-    format!("/services/{}", escaped(service))
+    format!("/services/{}", percent_encode(service))
 }
 
 /// Appends URL-encoded query parameters: `with_query("/services", &[("status", "true")])`.
@@ -511,7 +504,7 @@ pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
         out.push(if n == 0 { '?' } else { '&' });
         out.push_str(key);
         out.push('=');
-        out.push_str(&escaped(value));
+        out.push_str(&percent_encode(value));
     }
     out
 }
@@ -540,30 +533,30 @@ mod tests {
             with_query("/tasks", &[("filters", "{\"a\":1}"), ("b", "x")]),
             "/tasks?filters=%7B%22a%22%3A1%7D&b=x"
         );
-        assert_eq!(escaped("my service/ü"), "my%20service%2F%C3%BC");
+        assert_eq!(percent_encode("my service/ü"), "my%20service%2F%C3%BC");
     }
 
     #[tokio::test]
     async fn connect_failure_reports_cause_and_hint() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("none.sock");
-        let error = CliError::from(Client::new(&socket).get_as::<Value>("/nodes").await.unwrap_err());
+        let error = CliError::from(Client::new(&socket).get::<Value>("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("no agent found"), "{error}");
         let hint = error.hint_text().unwrap();
         assert!(hint.contains("peer start") && hint.contains("--host (-H) or PEER_HOST"), "{hint}");
         let spec = HostSpec { host: socket.display().to_string(), source: "PEER_HOST", tls: TlsFiles::default() };
-        let error = CliError::from(Client::for_host(Some(&spec)).unwrap().get_as::<Value>("/nodes").await.unwrap_err());
+        let error = CliError::from(Client::for_host(Some(&spec)).unwrap().get::<Value>("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("PEER_HOST unix:///"), "{error}");
         // A stale socket without a listener.
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-        let error = CliError::from(Client::new(&socket).get_as::<Value>("/nodes").await.unwrap_err());
+        let error = CliError::from(Client::new(&socket).get::<Value>("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("no agent is listening on"), "{error}");
         // Paths that are not sockets.
         for path in [dir.path().to_owned(), dir.path().join("file")] {
             if path != dir.path() {
                 std::fs::write(&path, "").unwrap();
             }
-            let error = CliError::from(Client::new(&path).get_as::<Value>("/nodes").await.unwrap_err());
+            let error = CliError::from(Client::new(&path).get::<Value>("/nodes").await.unwrap_err());
             assert_eq!(error.message(), format!("{} is not a socket", path.display()));
             assert!(error.hint_text().unwrap().contains("unix:///run/peer/peer.sock"));
         }
@@ -607,12 +600,12 @@ mod tests {
             _ => (200, json!({ "path": request.path, "body": request.body })),
         });
         let client = agent.client();
-        let error = client.get_as::<Value>("/services/web").await.unwrap_err();
+        let error = client.get::<Value>("/services/web").await.unwrap_err();
         assert!(error.is_not_found());
         let error = CliError::from(error);
         assert_eq!(error.message(), "no such service: web");
         assert_eq!(error.hint_text(), Some("list them with: peer service ls"));
-        let response = client.post_as::<Value>("/x?a=1", &json!({ "k": "v" })).await.unwrap();
+        let response = client.post::<Value>("/x?a=1", &json!({ "k": "v" })).await.unwrap();
         assert_eq!(response, json!({ "path": "/x?a=1", "body": { "k": "v" } }));
     }
 }

@@ -91,7 +91,7 @@ pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Consol
 
 /// Runs `peer dashboard`.
 pub async fn dashboard(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let response: DashboardResponse = client.get_as("/peer/dashboard").await?;
+    let response: DashboardResponse = client.get("/peer/dashboard").await?;
     console.line(&response.link)
 }
 
@@ -102,12 +102,12 @@ pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> 
         console.print_warnings(&response.warnings);
         response.token
     } else {
-        client.get_as::<TokenResponse>("/peer/token").await?.token
+        client.get::<TokenResponse>("/peer/token").await?.token
     };
     if args.quiet {
         return console.line(&token);
     }
-    let status: ClusterStatus = client.get_as("/peer/status").await?;
+    let status: ClusterStatus = client.get("/peer/status").await?;
     let addr = match status.node.addr.as_str() {
         "" => "HOST",
         addr => addr,
@@ -123,7 +123,7 @@ pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> 
 pub async fn status(args: &StatusArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match args.format.as_deref() {
         None | Some("") => {
-            let status: ClusterStatus = client.get_as("/peer/status").await?;
+            let status: ClusterStatus = client.get("/peer/status").await?;
             console.print(&format_status(&status, console.now()))?;
             for warning in &status.warnings {
                 console.warn(warning);
@@ -132,7 +132,7 @@ pub async fn status(args: &StatusArgs, client: &Client, console: &mut Console) -
         }
         Some("json") => console.line(client.get_text("/peer/status").await?.trim()),
         Some(format) => {
-            let status = client.get_as("/peer/status").await?;
+            let status = client.get("/peer/status").await?;
             console.line(&template::render(format, &status)?)
         }
     }
@@ -237,7 +237,7 @@ fn format_voters(voters: &[NodeSummary]) -> String {
 }
 
 async fn recover(args: &RecoverArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let status: ClusterStatus = client.get_as("/peer/status").await?;
+    let status: ClusterStatus = client.get("/peer/status").await?;
     if status.quorum {
         return Err(CliError::new("a majority of the voters is alive: there is nothing to recover"));
     }

@@ -10,6 +10,7 @@ use clap::{Arg, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
 use peer_api_types::{Node, Object, Service};
+use peer_compose::NAMESPACE_LABEL;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -113,12 +114,12 @@ async fn fetch_names<T: DeserializeOwned>(
     path: &str,
     name: fn(&T) -> &str,
 ) -> Option<BTreeSet<String>> {
-    let objects: Vec<T> = client.get_with_timeout_as(path, None, FETCH_TIMEOUT).await.ok()?;
+    let objects: Vec<T> = client.get_with_timeout(path, None, FETCH_TIMEOUT).await.ok()?;
     Some(objects.iter().map(name).filter(|name| !name.is_empty()).map(str::to_owned).collect())
 }
 
 fn stack_name(service: &Service) -> &str {
-    service.spec.label("com.docker.stack.namespace").unwrap_or_default()
+    service.spec.label(NAMESPACE_LABEL).unwrap_or_default()
 }
 
 /// Hides all flags. They are only suggested after the user has typed a hyphen.

@@ -1,10 +1,10 @@
 //! Image references: default tags, digest resolution and registry credentials.
 
-use crate::client::{Client, escaped};
+use crate::client::Client;
 use crate::error::CliError;
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, STANDARD, URL_SAFE};
-use peer_api_types::{DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty};
+use peer_api_types::{DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty, percent_encode};
 use peer_model::image::{DOCKER_HUB, ImageRef};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -48,7 +48,7 @@ pub struct UnresolvedImage(String);
 pub async fn pin_digest(client: &Client, spec: &mut ServiceSpec, auth: Option<&str>) -> Result<(), UnresolvedImage> {
     let image = spec.image().to_owned();
     let path = format!("/distribution/{}/json", image.split('/').map(encode_segment).collect::<Vec<_>>().join("/"));
-    let response = client.get_with_timeout_as::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT).await;
+    let response = client.get_with_timeout::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT).await;
     let Some(distribution) = response.ok().filter(|response| !response.descriptor.digest.is_empty()) else {
         return Err(UnresolvedImage(image));
     };
@@ -65,7 +65,7 @@ pub async fn pin_digest(client: &Client, spec: &mut ServiceSpec, auth: Option<&s
 /// Percent-encodes a path segment, except for `:` and `@`. Both are valid in a path, and proxies
 /// expect them unescaped.
 fn encode_segment(part: &str) -> String {
-    escaped(part).replace("%3A", ":").replace("%40", "@")
+    percent_encode(part).replace("%3A", ":").replace("%40", "@")
 }
 
 /// Converts a registry platform to a placement platform. Like the docker CLI, it omits the

@@ -53,7 +53,7 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
     if !args.force {
         drain(id, name, args, client, console).await?;
     }
-    let removal = client.delete_as::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")])).await;
+    let removal = client.delete::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")])).await;
     let unconfirmed = match removal {
         Ok(response) => {
             console.print_warnings(&response.warnings);
@@ -89,7 +89,7 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
 async fn status_after_discovery(client: &Client) -> ApiResult<ClusterStatus> {
     let started = Instant::now();
     loop {
-        let status: ClusterStatus = client.get_as("/peer/status").await?;
+        let status: ClusterStatus = client.get("/peer/status").await?;
         let is_voter = status.voters.iter().any(|voter| voter.id == status.node.id);
         let discovered = is_voter || status.nodes.total > 1;
         if discovered || started.elapsed() >= DISCOVERY_TIMEOUT {
@@ -172,7 +172,7 @@ async fn wait_until_drained(
 
 async fn fetch_tasks(filters: &[(&str, &str)], client: &Client) -> ApiResult<Vec<Task>> {
     let filters = encode_filters(filters).unwrap_or_default();
-    client.get_as(&with_query("/tasks", &[("filters", &filters)])).await
+    client.get(&with_query("/tasks", &[("filters", &filters)])).await
 }
 
 async fn count_active_tasks(id: &str, client: &Client) -> ApiResult<usize> {

@@ -59,7 +59,7 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
         };
         filters.entry(field).or_default().push(value);
     }
-    let mesh: Mesh = client.get_as("/peer/mesh").await?;
+    let mesh: Mesh = client.get("/peer/mesh").await?;
     let mut rows: Vec<Row> = mesh.ports.iter().flat_map(|port| port_rows(port, args.list.no_trunc)).collect();
     rows.retain(|row| {
         FIELDS.iter().zip(&row.cells).all(|(field, cell)| {

@@ -3,7 +3,7 @@
 //! The subcommands match the docker CLI. The additional `update` subcommand stores new content and
 //! rolls it out to each service according to that service's update policy.
 
-use super::client::{Client, escaped, no_such, with_query};
+use super::client::{Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
@@ -16,7 +16,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use peer_api_types::{CreateResponse, EmptyResponse, Object, ObjectSpec, RenewResponse, ServiceRef};
+use peer_api_types::{CreateResponse, EmptyResponse, Object, ObjectSpec, RenewResponse, ServiceRef, percent_encode};
 use std::io::Read;
 
 /// The type of object that a command operates on.
@@ -37,7 +37,7 @@ impl ObjectKind {
     }
 
     fn path(self, name: &str) -> String {
-        format!("/{}s/{}", self.noun(), escaped(name))
+        format!("/{}s/{}", self.noun(), percent_encode(name))
     }
 }
 
@@ -217,7 +217,7 @@ async fn create(kind: ObjectKind, args: &CreateArgs, client: &Client, console: &
     if args.template_driver.is_some() {
         spec.set_template_driver(args.template_driver.clone());
     }
-    let response: CreateResponse = client.post_as(&format!("/{}s/create", kind.noun()), &spec).await?;
+    let response: CreateResponse = client.post(&format!("/{}s/create", kind.noun()), &spec).await?;
     console.print_warnings(&response.warnings);
     console.line(&response.id)
 }
@@ -225,7 +225,7 @@ async fn create(kind: ObjectKind, args: &CreateArgs, client: &Client, console: &
 async fn ls(kind: ObjectKind, args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
     let parameters: Vec<_> = filters.as_deref().map(|filters| ("filters", filters)).into_iter().collect();
-    let mut objects: Vec<Object> = client.get_as(&with_query(&format!("/{}s", kind.noun()), &parameters)).await?;
+    let mut objects: Vec<Object> = client.get(&with_query(&format!("/{}s", kind.noun()), &parameters)).await?;
     objects.sort_by(|a, b| natural_cmp(a.name(), b.name()));
     let (header, names): (&[&str], &[&str]) = match kind {
         ObjectKind::Secret => {
@@ -318,9 +318,9 @@ async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &
         data: Some(read_base64(&args.file)?),
         ..ObjectSpec::default()
     };
-    let path = format!("/peer/{}s/{}/renew", kind.noun(), escaped(&args.name));
+    let path = format!("/peer/{}s/{}/renew", kind.noun(), percent_encode(&args.name));
     let response: RenewResponse = client
-        .post_as(&path, &spec)
+        .post(&path, &spec)
         .await
         .map_err(|error| if error.is_not_found() { not_found(kind, &args.name) } else { error.into() })?;
     let pending = console.print_warnings(&response.warnings);
@@ -353,7 +353,7 @@ async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &
 async fn rm(kind: ObjectKind, args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for name in &args.names {
-        match client.delete_as::<EmptyResponse>(&kind.path(name)).await {
+        match client.delete::<EmptyResponse>(&kind.path(name)).await {
             Ok(_) => console.line(name)?,
             Err(error) if error.is_not_found() => errors.push(not_found(kind, name)),
             Err(error) => errors.push(error.into()),

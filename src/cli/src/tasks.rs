@@ -40,11 +40,11 @@ pub async fn print_tasks(
     let mut pairs = args.list.filter.clone();
     pairs.extend(ids.iter().map(|id| (filter_key.to_owned(), id.clone())));
     let filters = listing::encode_filters(&pairs).unwrap_or_default();
-    let tasks: Vec<Task> = client.get_as(&with_query("/tasks", &[("filters", &filters)])).await?;
+    let tasks: Vec<Task> = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
     let (services, nodes): (Vec<Service>, Vec<Node>) = if args.no_resolve {
         (Vec::new(), Vec::new())
     } else {
-        (client.get_as("/services").await?, client.get_as("/nodes").await?)
+        (client.get("/services").await?, client.get("/nodes").await?)
     };
     let rows = rows(&tasks, &services, &nodes, args.list.no_trunc, console.now());
     listing::print_rows(&args.list, &HEADER, rows, console)

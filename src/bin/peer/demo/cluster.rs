@@ -143,14 +143,14 @@ impl LocalCluster {
         let Some((first, others)) = self.nodes.split_first_mut() else { bail!("the demo has no nodes") };
         first.start(None).await?;
         let client = first.client();
-        self.cluster_id = Some(client.get_as::<Swarm>("/swarm").await.map_err(CliError::from)?.id);
-        let TokenResponse { token } = client.get_as("/peer/token").await.map_err(CliError::from)?;
+        self.cluster_id = Some(client.get::<Swarm>("/swarm").await.map_err(CliError::from)?.id);
+        let TokenResponse { token } = client.get("/peer/token").await.map_err(CliError::from)?;
         let host = first.join_addr();
         try_join_all(others.iter_mut().map(|node| node.start(Some((&host, &token))))).await?;
 
         let deadline = Instant::now() + FORMATION_TIMEOUT;
         loop {
-            let nodes: Vec<peer_api_types::Node> = client.get_as("/nodes").await.map_err(CliError::from)?;
+            let nodes: Vec<peer_api_types::Node> = client.get("/nodes").await.map_err(CliError::from)?;
             let ready = nodes.iter().filter(|node| node.status.state == NodeState::Ready).count();
             if ready == count {
                 return Ok(());
@@ -223,8 +223,7 @@ impl LocalCluster {
         let path = dir_missing_from_path()?.map(|dir| format!("PATH=\"{}:$PATH\" ", dir.display())).unwrap_or_default();
         outln!("\nA cluster of {} identical nodes is running. Any node accepts any command.", self.nodes.len())?;
         if args.dashboard.as_deref() != Some("none") {
-            let dashboard: DashboardResponse =
-                first.client().get_as("/peer/dashboard").await.map_err(CliError::from)?;
+            let dashboard: DashboardResponse = first.client().get("/peer/dashboard").await.map_err(CliError::from)?;
             outln!("Open the dashboard in a browser on this machine:\n\n  {}\n", dashboard.link)?;
             if args.tour {
                 outln!("The dashboard shows each step of the tour as it happens.")?;

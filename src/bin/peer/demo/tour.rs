@@ -106,7 +106,7 @@ impl Tour {
     async fn wait_until_down(&self, name: &str) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.restart_delay;
         loop {
-            let nodes: Vec<Node> = self.client.get_as("/nodes").await.map_err(CliError::from)?;
+            let nodes: Vec<Node> = self.client.get("/nodes").await.map_err(CliError::from)?;
             if nodes.iter().any(|node| node.hostname() == name && node.is_down()) || Instant::now() >= deadline {
                 return Ok(());
             }

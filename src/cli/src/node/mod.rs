@@ -2,7 +2,7 @@
 
 mod inspect;
 
-use super::client::{ApiResult, Client, escaped, no_such, with_query};
+use super::client::{ApiResult, Client, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
@@ -10,7 +10,7 @@ use super::table::natural_cmp;
 use super::tasks;
 use super::units::capitalize;
 use clap::{Args, Subcommand};
-use peer_api_types::{Availability, Node, NodeSpec, NodeState, SystemInfo, UpdateResponse};
+use peer_api_types::{Availability, Node, NodeSpec, NodeState, SystemInfo, UpdateResponse, percent_encode};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes.
 const MAX_UPDATE_ATTEMPTS: usize = 4;
@@ -136,8 +136,8 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
             console.line(&args.node)?;
             if args.availability.as_deref() == Some("drain")
                 && !is_pending
-                && let Ok(node) = client.get_as::<Node>(&node_path(&args.node)).await
-                && let Ok(nodes) = client.get_as::<Vec<Node>>("/nodes").await
+                && let Ok(node) = client.get::<Node>(&node_path(&args.node)).await
+                && let Ok(nodes) = client.get::<Vec<Node>>("/nodes").await
             {
                 console.note(&drain_notice(&args.node, node.is_down(), &nodes));
             }
@@ -168,7 +168,7 @@ fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
 
 /// Returns the API path of a node, given its hostname or id, or `self`.
 pub fn node_path(node: &str) -> String {
-    format!("/nodes/{}", escaped(node))
+    format!("/nodes/{}", percent_encode(node))
 }
 
 const HEADER: [&str; 6] = ["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "ENGINE VERSION"];
@@ -177,7 +177,7 @@ const FIELDS: [&str; 6] = ["ID", "Hostname", "Status", "Availability", "ManagerS
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
     let parameters: Vec<(&str, &str)> = filters.iter().map(|filters| ("filters", filters.as_str())).collect();
-    let mut nodes: Vec<Node> = client.get_as(&with_query("/nodes", &parameters)).await?;
+    let mut nodes: Vec<Node> = client.get(&with_query("/nodes", &parameters)).await?;
     nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
     let local_id = local_node_id(&nodes, client).await?;
     let rows = nodes.iter().map(|node| row(node, &local_id)).collect();
@@ -191,7 +191,7 @@ async fn local_node_id(nodes: &[Node], client: &Client) -> ApiResult<String> {
         let local_node = nodes.iter().find(|node| node.peer_status.as_ref().is_some_and(|status| status.is_self));
         return Ok(local_node.map(|node| node.id.clone()).unwrap_or_default());
     }
-    let info: SystemInfo = client.get_as("/info").await?;
+    let info: SystemInfo = client.get("/info").await?;
     Ok(info.swarm.unwrap_or_default().node_id)
 }
 
@@ -224,7 +224,7 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
     let mut ids = Vec::new();
     let mut errors = Vec::new();
     for node in requested {
-        match client.get_as::<Node>(&node_path(node)).await {
+        match client.get::<Node>(&node_path(node)).await {
             Ok(current) => ids.push(current.id),
             Err(error) if error.is_not_found() => errors.push(no_such_node(node)),
             Err(error) => return Err(error.into()),
@@ -272,10 +272,10 @@ pub async fn update(
 ) -> Result<bool, CliError> {
     let mut attempt = 1;
     loop {
-        let Node { id, version, mut spec, .. } = client.get_as(&node_path(node)).await?;
+        let Node { id, version, mut spec, .. } = client.get(&node_path(node)).await?;
         edit(&mut spec)?;
         let path = with_query(&format!("{}/update", node_path(&id)), &[("version", &version.index.to_string())]);
-        match client.post_as::<UpdateResponse>(&path, &spec).await {
+        match client.post::<UpdateResponse>(&path, &spec).await {
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
             response => return Ok(console.print_warnings(&response?.warnings)),
         }
@@ -286,7 +286,7 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
     let parameters: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
     let mut errors = Vec::new();
     for node in &args.nodes {
-        match client.delete_as::<UpdateResponse>(&with_query(&node_path(node), parameters)).await {
+        match client.delete::<UpdateResponse>(&with_query(&node_path(node), parameters)).await {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(node)?;

@@ -10,7 +10,7 @@
 mod counts;
 mod display;
 
-use super::client::{ApiError, Client, escaped, service_path, with_query};
+use super::client::{ApiError, Client, service_path, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::encode_filters;
@@ -18,7 +18,7 @@ use super::task_error;
 use super::units;
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
 use display::{OVERALL_LINE, ProgressDisplay};
-use peer_api_types::{Node, Revision, Service, Task, UpdateState, UpdateStatus};
+use peer_api_types::{Node, Revision, Service, Task, UpdateState, UpdateStatus, percent_encode};
 use peer_model::spec::DEFAULT_MONITOR;
 use peer_model::units::Nanos;
 use std::time::{Duration, Instant};
@@ -253,12 +253,12 @@ impl<'a> ServiceWatcher<'a> {
     }
 
     async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
-        let service: Service = self.client.get_as(&service_path(self.target.id)).await?;
+        let service: Service = self.client.get(&service_path(self.target.id)).await?;
         let update = service.update_status.clone().unwrap_or_default();
         self.check_update_state(&update).await?;
         let filters = filters(&[("_up-to-date", "true"), ("service", self.target.id)]);
-        let tasks: Vec<Task> = self.client.get_as(&with_query("/tasks", &[("filters", &filters)])).await?;
-        let nodes: Vec<Node> = self.client.get_as("/nodes").await?;
+        let tasks: Vec<Task> = self.client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
+        let nodes: Vec<Node> = self.client.get("/nodes").await?;
         let rolling_back = update.state.is_rollback();
         let counts = TaskCounts::new(&service, &tasks, &nodes);
         if self.target.operation == Operation::Rollback && update.state == UpdateState::default() && !counts.is_job() {
@@ -303,7 +303,7 @@ impl<'a> ServiceWatcher<'a> {
     /// Returns the number of running tasks of the service, across all revisions.
     async fn serving_task_count(&self) -> Result<Option<u64>, ApiError> {
         let path = with_query("/services", &[("status", "true"), ("filters", &filters(&[("id", self.target.id)]))]);
-        let services: Vec<Service> = self.client.get_as(&path).await?;
+        let services: Vec<Service> = self.client.get(&path).await?;
         Ok(services.first().map(|service| service.service_status.unwrap_or_default().running_tasks))
     }
 
@@ -311,9 +311,9 @@ impl<'a> ServiceWatcher<'a> {
     /// still serving, if known. A rollback without `--to` could select a revision that also fails.
     async fn recovery_command(&self, rolling_back: bool) -> Option<String> {
         let display_name = self.target.display_name;
-        let path = format!("/peer/services/{}/history", escaped(self.target.id));
+        let path = format!("/peer/services/{}/history", percent_encode(self.target.id));
         // Ignore errors: without the history, the hint is only less specific.
-        let history: Vec<Revision> = self.client.get_as(&path).await.unwrap_or_default();
+        let history: Vec<Revision> = self.client.get(&path).await.unwrap_or_default();
         match history.iter().find(|revision| revision.fallback) {
             Some(revision) => Some(format!("peer service rollback --to {} {display_name}", revision.number)),
             None if rolling_back => Some(format!(
@@ -327,7 +327,7 @@ impl<'a> ServiceWatcher<'a> {
     async fn failed_task_detail(&self, update: &UpdateStatus) -> String {
         let Some(id) = &update.peer_failed_task_id else { return String::new() };
         // Ignore errors: the detail is optional, and the task may have been deleted.
-        let task: Task = self.client.get_as(&format!("/tasks/{}", escaped(id))).await.unwrap_or_default();
+        let task: Task = self.client.get(&format!("/tasks/{}", percent_encode(id))).await.unwrap_or_default();
         match task.status.plain_error() {
             "" => String::new(),
             error => format!(" ({})", task_error::shorten(error, MAX_ERROR_CHARS)),

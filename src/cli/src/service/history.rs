@@ -1,7 +1,7 @@
 //! `peer service history`: lists the revisions that a service can be rolled back to.
 
 use super::revision_summary;
-use crate::client::{Client, escaped, service_path};
+use crate::client::{Client, service_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image::familiar_name;
@@ -10,7 +10,7 @@ use crate::task_error;
 use crate::units;
 use clap::Args;
 use jiff::Timestamp;
-use peer_api_types::{ModeKind, Revision, Service, UpdateState};
+use peer_api_types::{ModeKind, Revision, Service, UpdateState, percent_encode};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,10 +37,10 @@ const MAX_CHANGES_CHARS: usize = 50;
 /// Runs `peer service history`.
 pub async fn history(args: &History, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.reject_filters("revisions")?;
-    let path = format!("/peer/services/{}/history", escaped(&args.service));
-    let mut revisions: Vec<Revision> = client.get_as(&path).await?;
+    let path = format!("/peer/services/{}/history", percent_encode(&args.service));
+    let mut revisions: Vec<Revision> = client.get(&path).await?;
     revisions.sort_by_key(|revision| std::cmp::Reverse(revision.number));
-    let rollout = match client.get_as::<Service>(&service_path(&args.service)).await {
+    let rollout = match client.get::<Service>(&service_path(&args.service)).await {
         // The API reports a pending write as a paused update, so that the docker CLI does not wait
         // forever. Show the real state.
         Ok(service) if service.pending_reason().is_some() => "pending",

@@ -43,7 +43,7 @@ pub async fn print_services(
     let filters = listing::encode_filters(&[&args.filter, extra_filters].concat());
     let mut parameters = vec![("status", "true")];
     parameters.extend(filters.as_deref().map(|filters| ("filters", filters)));
-    let mut services: Vec<Service> = client.get_as(&with_query("/services", &parameters)).await?;
+    let mut services: Vec<Service> = client.get(&with_query("/services", &parameters)).await?;
     services.sort_by(|a, b| natural_cmp(a.name(), b.name()));
     let rows = services.iter().map(|service| row(service, args.no_trunc)).collect();
     listing::print_rows(args, &HEADER, rows, console)?;

@@ -2,13 +2,13 @@
 //! format.
 
 use super::values::{ValueError, parse_count};
-use crate::client::{Client, escaped, service_path, with_query};
+use crate::client::{Client, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::list::short_id;
 use crate::units::{Since, parse_since};
 use clap::Args;
-use peer_api_types::{Node, Service, Task};
+use peer_api_types::{Node, Service, Task, percent_encode};
 use std::collections::BTreeMap;
 
 const EXAMPLES: &str = "\
@@ -66,7 +66,7 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
     let resource_path = resolve_resource_path(&args.service, client).await?;
     let mut formatter = LineFormatter { nodes: BTreeMap::new(), tasks: BTreeMap::new() };
     if !args.no_resolve {
-        let nodes: Vec<Node> = client.get_as("/nodes").await?;
+        let nodes: Vec<Node> = client.get("/nodes").await?;
         formatter.nodes = nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect();
     }
     let since = args.since.map(|since| since.to_unix_seconds(console.now())).unwrap_or_default();
@@ -102,11 +102,11 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
 
 /// Returns the API path of the service called `name`, or else of the task with that name or id.
 async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, CliError> {
-    match client.get_as::<Service>(&service_path(name)).await {
+    match client.get::<Service>(&service_path(name)).await {
         Ok(service) => Ok(service_path(&service.id)),
         Err(error) if error.is_not_found() => {
-            match client.get_as::<Task>(&format!("/tasks/{}", escaped(name))).await {
-                Ok(task) => Ok(format!("/tasks/{}", escaped(&task.id))),
+            match client.get::<Task>(&format!("/tasks/{}", percent_encode(name))).await {
+                Ok(task) => Ok(format!("/tasks/{}", percent_encode(&task.id))),
                 Err(error) if error.is_not_found() => Err(CliError::new(format!("no such task or service: {name}"))
                     .hint("list services with: peer service ls")),
                 Err(error) => Err(error.into()),
@@ -174,9 +174,9 @@ impl LineFormatter {
     async fn task_prefix(&self, id: &str, node: &str, args: &Logs, client: &Client) -> String {
         // The task may have been deleted after it logged the line. The prefix then uses only its
         // id.
-        let task = client.get_as::<Task>(&format!("/tasks/{}", escaped(id))).await.unwrap_or_default();
+        let task = client.get::<Task>(&format!("/tasks/{}", percent_encode(id))).await.unwrap_or_default();
         let service = &task.service_id;
-        let service = match client.get_as::<Service>(&service_path(service)).await {
+        let service = match client.get::<Service>(&service_path(service)).await {
             Ok(object) if !args.no_resolve && !service.is_empty() => object.name().to_owned(),
             _ => service.to_owned(),
         };

@@ -21,7 +21,7 @@ pub use error_paths::fields_with_flags;
 pub use error_paths::{last_field_name, lookup_field};
 pub use values::parse_pair;
 
-use super::client::{ApiResult, Client, escaped, no_such, service_path, with_query};
+use super::client::{ApiResult, Client, no_such, service_path, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::image;
@@ -31,7 +31,7 @@ use super::tasks;
 use clap::{Args, Subcommand};
 use error_paths::{SpecCommand, translate_error, translate_warnings};
 use flags::{CommandOptions, WaitArgs};
-use peer_api_types::{CreateResponse, Service, ServiceSpec, UpdateResponse, UpdateState};
+use peer_api_types::{CreateResponse, Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes. Each attempt
 /// reads the service again.
@@ -152,7 +152,7 @@ async fn create(args: &create::Create, client: &Client, console: &mut Console) -
     let mut spec = args.to_spec()?;
     args.references.apply(&mut spec, client).await?;
     let image = resolve_image(&mut spec, options, client).await?;
-    let response = client.post_with_auth_as("/services/create", &spec, image.auth.as_deref()).await;
+    let response = client.post_with_auth("/services/create", &spec, image.auth.as_deref()).await;
     let CreateResponse { id, warnings } = response.map_err(|error| translate_error(error, SpecCommand::Create))?;
     image.print_warnings(console);
     let is_pending = console.print_warnings(&translate_warnings(&warnings, SpecCommand::Create));
@@ -235,7 +235,7 @@ async fn update(args: &update::Update, client: &Client, console: &mut Console) -
         }
         let path = with_query(&format!("{}/update", service_path(&service.id)), &parameters);
         let body = if same_spec { &service.spec } else { &spec };
-        match client.post_with_auth_as::<UpdateResponse>(&path, body, image.auth.as_deref()).await {
+        match client.post_with_auth::<UpdateResponse>(&path, body, image.auth.as_deref()).await {
             Ok(response) => break (service, response, same_spec && image.auth.is_none()),
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
             Err(error) => return Err(translate_error(error, SpecCommand::Update)),
@@ -275,7 +275,7 @@ fn copy_image(from: &ServiceSpec, to: &mut ServiceSpec) {
 }
 
 async fn fetch_service(name_or_id: &str, client: &Client) -> ApiResult<Service> {
-    client.get_as(&service_path(name_or_id)).await
+    client.get(&service_path(name_or_id)).await
 }
 
 async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -318,7 +318,7 @@ async fn scale_one(
         *field = Some(replicas);
         let version = current.version.index.to_string();
         let path = with_query(&format!("{}/update", service_path(&current.id)), &[("version", &version)]);
-        match client.post_as::<UpdateResponse>(&path, &spec).await {
+        match client.post::<UpdateResponse>(&path, &spec).await {
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
             response => {
                 let is_pending = console.print_warnings(&response?.warnings);
@@ -355,7 +355,7 @@ async fn roll_back(
     let version = current.version.index.to_string();
     let mut parameters = vec![("version", version.as_str())];
     parameters.extend(to.map(|to| ("to", to)));
-    let path = with_query(&format!("/peer/services/{}/rollback", escaped(id)), &parameters);
+    let path = with_query(&format!("/peer/services/{}/rollback", percent_encode(id)), &parameters);
     let response: UpdateResponse = client.post_empty(&path).await.map_err(|error| {
         // If the revision is missing, the default hint to list services does not help.
         let revision_missing = to.is_some() && error.is_not_found();
@@ -374,7 +374,7 @@ async fn roll_back(
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for service in &args.services {
-        match client.delete_as::<UpdateResponse>(&service_path(service)).await {
+        match client.delete::<UpdateResponse>(&service_path(service)).await {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(service)?;

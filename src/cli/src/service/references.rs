@@ -5,13 +5,13 @@
 
 use super::flags::edit_list;
 use super::values;
-use crate::client::{Client, escaped, with_query};
+use crate::client::{Client, with_query};
 use crate::error::CliError;
 use crate::list::encode_filters;
 use clap::Args;
 use peer_api_types::{
     ConfigReference, ContainerSpec, FileTarget, Network, NetworkAttachmentConfig, Object, Scope, SecretReference,
-    ServiceSpec, omit_empty,
+    ServiceSpec, omit_empty, percent_encode,
 };
 use peer_compose::syntax::{UnclosedQuote, split_fields};
 use peer_model::spec::HOST_NETWORK;
@@ -268,7 +268,7 @@ async fn edit_file_references<R: FileReference>(
 
 async fn resolve_object_id(noun: &str, name: &str, client: &Client) -> Result<String, CliError> {
     let filters = encode_filters(&[("name".to_owned(), name.to_owned())]).unwrap_or_default();
-    let objects: Vec<Object> = client.get_as(&with_query(&format!("/{noun}s"), &[("filters", &filters)])).await?;
+    let objects: Vec<Object> = client.get(&with_query(&format!("/{noun}s"), &[("filters", &filters)])).await?;
     // The name filter also matches prefixes, so look for the exact name.
     objects.into_iter().find(|object| object.name() == name).map(|object| object.id).ok_or_else(|| {
         CliError::new(format!("no such {noun}: {name}")).hint(format!("create it with: peer {noun} create {name} FILE"))
@@ -309,7 +309,7 @@ async fn resolve_network_id(name: &str, client: &Client) -> Result<String, CliEr
     if name == HOST_NETWORK {
         return Ok(name.to_owned());
     }
-    match client.get_as::<Network>(&format!("/networks/{}", escaped(name))).await {
+    match client.get::<Network>(&format!("/networks/{}", percent_encode(name))).await {
         Ok(network) if network.scope == Scope::Local => {
             Err(CliError::new(format!("network {name} is local to this node: a service needs a cluster-wide network"))
                 .hint("create one with: docker network create -d overlay NAME"))

@@ -5,7 +5,7 @@
 
 use super::error_paths::{self, resource_error, service_error};
 use super::{ComposeArgs, ResolveImage, diff, with_filter};
-use crate::client::{Client, escaped, service_path, with_query};
+use crate::client::{Client, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image;
@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
     CreateResponse, ErrorCode, Network, NetworkCreateResponse, Object, ObjectSpec, RenewResponse, Service, ServiceSpec,
-    UpdateResponse, UpdateState, VERSION_OF_LABEL,
+    UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
 use peer_compose::{DEPLOY_STAMP_LABEL, FileKind, FileObject, IMAGE_LABEL, Stack};
 use std::collections::BTreeMap;
@@ -55,8 +55,8 @@ pub async fn ensure_resources(
     console: &mut Console,
 ) -> Result<ObjectVersions, CliError> {
     for network in &stack.networks {
-        let path = with_query(&format!("/networks/{}", escaped(&network.name)), &[("scope", "swarm")]);
-        match client.get_as::<Network>(&path).await {
+        let path = with_query(&format!("/networks/{}", percent_encode(&network.name)), &[("scope", "swarm")]);
+        match client.get::<Network>(&path).await {
             Ok(_) => continue,
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error.into()),
@@ -69,7 +69,7 @@ pub async fn ensure_resources(
             .hint(format!("create it with: docker network create -d overlay {}", network.name)));
         };
         console.line(&format!("Creating network {}", network.name))?;
-        let response = client.post_as::<NetworkCreateResponse>("/networks/create", create).await;
+        let response = client.post::<NetworkCreateResponse>("/networks/create", create).await;
         let response = response.map_err(|error| resource_error(error, &format!("networks.{}", network.short_name)))?;
         error_paths::print_network_warnings(&response, console);
     }
@@ -87,7 +87,7 @@ pub async fn ensure_resources(
 
 /// Returns the latest version of a secret or config, if it exists.
 pub async fn latest_version(kind: FileKind, name: &str, client: &Client) -> Result<Option<Object>, CliError> {
-    let objects: Vec<Object> = client.get_as(&with_filter(&format!("/{}", kind.plural()), "name", name)).await?;
+    let objects: Vec<Object> = client.get(&with_filter(&format!("/{}", kind.plural()), "name", name)).await?;
     let versions = objects.into_iter().filter(|object| object.label(VERSION_OF_LABEL).unwrap_or(object.name()) == name);
     Ok(versions.max_by(|a, b| natural_cmp(a.name(), b.name())))
 }
@@ -121,7 +121,7 @@ async fn ensure_object(
     let Some(existing) = existing else {
         console.line(&format!("Creating {noun} {}", object.name))?;
         spec.name = Some(object.name.clone());
-        let response: CreateResponse = client.post_as(&format!("/{plural}/create"), &spec).await.map_err(map_error)?;
+        let response: CreateResponse = client.post(&format!("/{plural}/create"), &spec).await.map_err(map_error)?;
         console.print_warnings(&response.warnings);
         return Ok(ObjectVersion { id: response.id, name: object.name.clone() });
     };
@@ -129,9 +129,9 @@ async fn ensure_object(
     if let Some(base_name) = existing.label(VERSION_OF_LABEL) {
         updated_spec.labels.get_or_insert_default().insert(VERSION_OF_LABEL.to_owned(), base_name.to_owned());
     }
-    let path = format!("/{plural}/{}", escaped(&existing.id));
+    let path = format!("/{plural}/{}", percent_encode(&existing.id));
     let update = with_query(&format!("{path}/update"), &[("version", &existing.version.index.to_string())]);
-    match client.post_as::<UpdateResponse>(&update, &updated_spec).await {
+    match client.post::<UpdateResponse>(&update, &updated_spec).await {
         Ok(response) => {
             console.print_warnings(&response.warnings);
             Ok(version_of(&existing))
@@ -140,7 +140,7 @@ async fn ensure_object(
         // compare it.
         Err(error) if error.is(ErrorCode::ImmutableContent) => {
             let renew = with_query(&format!("/peer{path}/renew"), &[("move", "false")]);
-            let response: RenewResponse = client.post_as(&renew, &spec).await.map_err(map_error)?;
+            let response: RenewResponse = client.post(&renew, &spec).await.map_err(map_error)?;
             console.print_warnings(&response.warnings);
             console.line(&format!("Creating {noun} {}", response.name))?;
             Ok(ObjectVersion { id: response.id, name: response.name })
@@ -190,7 +190,7 @@ pub async fn deploy_service(
     let Some(old) = old else {
         spec.labels_mut().insert(DEPLOY_STAMP_LABEL.to_owned(), stamp.to_owned());
         console.line(&format!("Creating service {}", service.name))?;
-        let response = client.post_with_auth_as::<CreateResponse>("/services/create", &spec, auth.as_deref()).await;
+        let response = client.post_with_auth::<CreateResponse>("/services/create", &spec, auth.as_deref()).await;
         let response = response.map_err(|error| service_error(error, &service.short_name))?;
         let pending = error_paths::print_warnings(&response.warnings, &service.short_name, console);
         return Ok(outcome(&response.id, pending, true));
@@ -215,7 +215,7 @@ pub async fn deploy_service(
         parameters.push(("registryAuthFrom", "spec"));
     }
     let update_path = with_query(&format!("{}/update", service_path(&old.id)), &parameters);
-    let response = client.post_with_auth_as::<UpdateResponse>(&update_path, &spec, auth.as_deref()).await;
+    let response = client.post_with_auth::<UpdateResponse>(&update_path, &spec, auth.as_deref()).await;
     let response = response.map_err(|error| service_error(error, &service.short_name))?;
     let pending = error_paths::print_warnings(&response.warnings, &service.short_name, console);
     Ok(outcome(&old.id, pending, true))

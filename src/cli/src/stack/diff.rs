@@ -3,21 +3,21 @@
 //! A deploy uses the same comparison to skip unchanged services.
 
 use super::{DiffArgs, apply, deployed_services};
-use crate::client::{Client, escaped, no_such};
+use crate::client::{Client, no_such};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image::{familiar_name, with_default_tag};
 use crate::spec_diff::{Difference, differences};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{CompareResponse, Network, ObjectSpec, ServiceSpec};
+use peer_api_types::{CompareResponse, Network, ObjectSpec, ServiceSpec, percent_encode};
 use peer_compose::{FileKind, FileObject};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 /// Returns network names by id, so that a reference by name and a reference by id compare as equal.
 pub async fn network_names(client: &Client) -> Result<BTreeMap<String, String>, CliError> {
-    let networks: Vec<Network> = client.get_as("/networks").await?;
+    let networks: Vec<Network> = client.get("/networks").await?;
     Ok(networks.into_iter().map(|network| (network.id, network.name)).collect())
 }
 
@@ -104,8 +104,8 @@ async fn content_differs(
     if kind == FileKind::Config {
         return Ok(existing.spec.data.unwrap_or_default() != data);
     }
-    let path = format!("/peer/secrets/{}/compare", escaped(&existing.id));
-    match client.post_as::<CompareResponse>(&path, &ObjectSpec { data: Some(data), ..ObjectSpec::default() }).await {
+    let path = format!("/peer/secrets/{}/compare", percent_encode(&existing.id));
+    match client.post::<CompareResponse>(&path, &ObjectSpec { data: Some(data), ..ObjectSpec::default() }).await {
         Ok(response) => Ok(!response.same),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),

@@ -9,7 +9,7 @@ mod diff;
 mod error_paths;
 mod rollback;
 
-use super::client::{Client, escaped, no_such, service_path, with_query};
+use super::client::{Client, no_such, service_path, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::list::{self, ListArgs, Row};
@@ -18,7 +18,9 @@ use super::service;
 use super::table::natural_cmp;
 use super::tasks;
 use clap::{Args, Subcommand, ValueEnum};
-use peer_api_types::{EmptyResponse, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse};
+use peer_api_types::{
+    EmptyResponse, Network, Object, ResourceKind, Service, ServiceSpec, UpdateResponse, percent_encode,
+};
 use peer_compose::{LoadError, LoadOptions, NAMESPACE_LABEL, Stack};
 use peer_model::units::Nanos;
 use std::collections::{BTreeMap, BTreeSet};
@@ -269,7 +271,7 @@ fn with_stack_filter(path: &str, stack: &str) -> String {
 
 /// Returns the stack's deployed services by name.
 async fn deployed_services(stack: &str, client: &Client) -> Result<BTreeMap<String, Service>, CliError> {
-    let services: Vec<Service> = client.get_as(&with_stack_filter("/services", stack)).await?;
+    let services: Vec<Service> = client.get(&with_stack_filter("/services", stack)).await?;
     Ok(services.into_iter().map(|service| (service.name().to_owned(), service)).collect())
 }
 
@@ -372,7 +374,7 @@ fn deploy_order<'a>(
 async fn prune(services: &[(&String, &Service)], client: &Client, console: &mut Console) -> Result<(), CliError> {
     for (name, service) in services {
         console.line(&format!("Removing service {name}"))?;
-        let response: UpdateResponse = client.delete_as(&service_path(&service.id)).await?;
+        let response: UpdateResponse = client.delete(&service_path(&service.id)).await?;
         console.print_warnings(&response.warnings);
     }
     Ok(())
@@ -417,7 +419,7 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
         return Err(CliError::usage(format!("--filter {key}: stacks can only be filtered by name, such as name=web")));
     }
     let names: Vec<&String> = args.list.filter.iter().map(|(_, name)| name).collect();
-    let services: Vec<Service> = client.get_as(&with_filter("/services", "label", NAMESPACE_LABEL)).await?;
+    let services: Vec<Service> = client.get(&with_filter("/services", "label", NAMESPACE_LABEL)).await?;
     let mut stacks: BTreeMap<&str, usize> = BTreeMap::new();
     for service in &services {
         *stacks.entry(service.spec.label(NAMESPACE_LABEL).unwrap_or_default()).or_default() += 1;
@@ -461,7 +463,7 @@ async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(),
             for (id, name) in ids_and_names(&kind, stack, client).await? {
                 found = true;
                 console.line(&format!("Removing {kind} {name}"))?;
-                if let Err(error) = client.delete_as::<EmptyResponse>(&format!("/{kind}s/{}", escaped(&id))).await {
+                if let Err(error) = client.delete::<EmptyResponse>(&format!("/{kind}s/{}", percent_encode(&id))).await {
                     errors.push(CliError::from(error));
                 }
             }
@@ -478,15 +480,15 @@ async fn ids_and_names(kind: &ResourceKind, stack: &str, client: &Client) -> Res
     let path = with_stack_filter(&format!("/{kind}s"), stack);
     Ok(match kind {
         ResourceKind::Service => {
-            let services: Vec<Service> = client.get_as(&path).await?;
+            let services: Vec<Service> = client.get(&path).await?;
             services.iter().map(|service| (service.id.clone(), service.name().to_owned())).collect()
         }
         ResourceKind::Network => {
-            let networks: Vec<Network> = client.get_as(&path).await?;
+            let networks: Vec<Network> = client.get(&path).await?;
             networks.into_iter().map(|network| (network.id, network.name)).collect()
         }
         _ => {
-            let objects: Vec<Object> = client.get_as(&path).await?;
+            let objects: Vec<Object> = client.get(&path).await?;
             objects.iter().map(|object| (object.id.clone(), object.name().to_owned())).collect()
         }
     })

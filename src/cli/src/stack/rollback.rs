@@ -1,12 +1,12 @@
 //! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
 use super::{RollbackArgs, apply, deployed_services, no_such_stack};
-use crate::client::{Client, escaped, with_query};
+use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::progress::{Operation, WaitOptions};
 use jiff::Timestamp;
-use peer_api_types::{Service, ServiceSpec, UpdateResponse, UpdateState};
+use peer_api_types::{Service, ServiceSpec, UpdateResponse, UpdateState, percent_encode};
 use peer_compose::DEPLOY_STAMP_LABEL;
 use std::collections::BTreeMap;
 
@@ -82,7 +82,8 @@ pub async fn revert_deploy(
             DeployState::AsDeployed => {}
         }
         let version = service.version.index.to_string();
-        let path = with_query(&format!("/peer/services/{}/rollback", escaped(&service.id)), &[("version", &version)]);
+        let path =
+            with_query(&format!("/peer/services/{}/rollback", percent_encode(&service.id)), &[("version", &version)]);
         match client.post_empty::<UpdateResponse>(&path).await {
             Ok(response) => {
                 let pending = console.print_warnings(&response.warnings);

@@ -66,12 +66,12 @@ pub async fn top(args: &TopArgs, client: &Client, console: &mut Console) -> Resu
 }
 
 async fn fetch_view(client: &Client) -> Result<ClusterView, CliError> {
-    let status = client.get_as("/peer/status").await?;
-    let nodes = client.get_as("/nodes").await?;
-    let services = client.get_as("/services?status=true").await?;
-    let tasks = client.get_as("/tasks").await?;
+    let status = client.get("/peer/status").await?;
+    let nodes = client.get("/nodes").await?;
+    let services = client.get("/services?status=true").await?;
+    let tasks = client.get("/tasks").await?;
     let up_to_date = r#"{"_up-to-date":{"true":true}}"#;
-    let up_to_date: Vec<Task> = client.get_as(&with_query("/tasks", &[("filters", up_to_date)])).await?;
+    let up_to_date: Vec<Task> = client.get(&with_query("/tasks", &[("filters", up_to_date)])).await?;
     Ok(ClusterView::new(status, nodes, services, tasks, &up_to_date))
 }
 
