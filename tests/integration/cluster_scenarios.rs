@@ -436,7 +436,7 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     // The leader can still make and apply decisions until its lease expires.
     cluster.wait_until(0, "the cluster has no leader", |core| core.query().nodes().iter().all(|n| !n.is_leader)).await;
     let accepted = cluster.update(0, id, "demo/greeter:2", 3).await;
-    assert!(accepted.pending().is_some_and(|w| w.message.contains("pending: held by 1 of 3 nodes")), "{accepted:?}");
+    assert!(accepted.pending().is_some_and(|w| w.message.contains("pending: stored on 1 of 3 nodes")), "{accepted:?}");
     cluster
         .wait_until(0, "the write is shown as pending", move |core| {
             core.query().service(id).is_some_and(|s| s.pending.is_some())

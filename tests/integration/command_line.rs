@@ -30,12 +30,12 @@ async fn first_start_without_engine_fails_and_leaves_no_files() {
         let args = ["start", standby, "--data-dir", data, "--socket", "s", "--engine", &engine, "--dashboard", "none"];
         let Output { code, stderr: err, .. } = peer(dir.path()).args(args).run().await;
         assert_eq!(code, Some(1), "{err}");
-        assert!(err.contains(&format!("error: --engine {engine}: no Docker Engine answers there")), "{err}");
+        assert!(err.contains(&format!("error: --engine {engine}: cannot connect to the Docker Engine")), "{err}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "{standby}");
     }
     let Output { code, stderr: demo_err, .. } = peer(dir.path()).args(["demo", "--engine", &engine]).run().await;
     assert_eq!(code, Some(1));
-    assert!(demo_err.contains(&format!("error: --engine {engine}: no Docker Engine answers there")), "{demo_err}");
+    assert!(demo_err.contains(&format!("error: --engine {engine}: cannot connect to the Docker Engine")), "{demo_err}");
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn failed_join_leaves_no_files() {
     let Output { code, stderr: err, .. } =
         peer(dir.path()).args([&start[..], &[&host, "--token", &token[..40]]].concat()).run().await;
     assert_eq!(code, Some(2), "{err}");
-    assert!(err.contains("error: --token: the token is cut short") && err.contains("hint: "), "{err}");
+    assert!(err.contains("error: --token: the token is truncated") && err.contains("hint: "), "{err}");
     assert!(err.contains("peer token"), "{err}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
@@ -116,12 +116,12 @@ async fn missing_file_error_describes_the_expected_file() {
     for (args, error, hint) in [
         (
             &["secret", "create", "x", "none"][..],
-            "error: can't read none: ",
+            "error: cannot read none: ",
             "hint: specify the file that contains the content",
         ),
         (
             &["config", "update", "x", "none"],
-            "error: can't read none: ",
+            "error: cannot read none: ",
             "hint: specify the file that contains the content",
         ),
         (

@@ -82,11 +82,11 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     node1.expect_failure("node ls", "This node is not a swarm manager. Use \"docker swarm init\"").await;
     node1.expect_failure("service create demo/greeter:1", "This node is not a swarm manager").await;
     node1.expect_failure("swarm leave", "This node is not part of a swarm").await;
-    node1.expect_failure("swarm init --autolock", "has no lock").await;
+    node1.expect_failure("swarm init --autolock", "does not support autolock").await;
     node1.expect_failure("swarm init --cert-expiry 24h", "--cert-expiry: not supported").await;
     node1.expect_failure("swarm init --force-new-cluster", "peer cluster recover").await;
     node1.expect_failure("swarm init --advertise-addr nosuch0", "invalid advertise address").await;
-    node1.expect_failure("swarm join --token SWMTKN-1-a-b 127.0.0.1", "a token of Docker Swarm").await;
+    node1.expect_failure("swarm join --token SWMTKN-1-a-b 127.0.0.1", "a Docker Swarm token").await;
     node1.expect_failure("swarm join --token nonsense 127.0.0.1", "token").await;
     // The address does not belong to this machine. The failed attempt must leave no state behind.
     node1.expect_failure("swarm init --listen-addr 192.0.2.7:7373", "192.0.2.7").await;

@@ -461,7 +461,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
     }
     if let LabCommand::Check = command {
         if let Some(reason) = Lab::missing_prerequisite() {
-            anyhow::bail!("the lab can't run here: {reason}");
+            anyhow::bail!("the lab cannot run here: {reason}");
         }
         println!("The lab can run here.");
         return Ok(());

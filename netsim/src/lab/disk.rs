@@ -23,7 +23,7 @@ impl Lab {
     pub fn fill_disk(&self, node: usize) -> Result<()> {
         let filler_file = self.filler_file(node).display().to_string();
         // Use page-sized blocks. Larger blocks could leave space for the agent's next write.
-        ensure!(!sh_ok(&format!("dd if=/dev/zero of={filler_file} bs=4k")), "{filler_file}: the disk doesn't fill up");
+        ensure!(!sh_ok(&format!("dd if=/dev/zero of={filler_file} bs=4k")), "{filler_file}: the disk does not fill up");
         Ok(())
     }
 

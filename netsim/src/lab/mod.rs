@@ -141,7 +141,7 @@ impl Lab {
     /// is running. A partly started lab is torn down.
     pub fn up_with(config: LabConfig, agents: AgentOptions) -> Result<Self> {
         if let Some(reason) = Self::missing_prerequisite() {
-            bail!("the lab can't run here: {reason}");
+            bail!("the lab cannot run here: {reason}");
         }
         ensure!((1..=NODES_MAX).contains(&config.nodes), "--nodes {}: must be 1 to {NODES_MAX}", config.nodes);
         let dir = config.dir.display();

@@ -117,7 +117,7 @@ impl Lab {
 
     /// Silently drops all packets between two nodes, in both directions.
     pub fn cut(&self, a: usize, b: usize) -> Result<()> {
-        ensure!(a != b, "a node can't be cut from itself");
+        ensure!(a != b, "a node cannot be cut from itself");
         self.block_from(a, b)?;
         self.block_from(b, a)
     }

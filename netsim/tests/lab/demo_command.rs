@@ -188,7 +188,7 @@ fn demo_commands_work_on_docker_engine() {
     // Outside that namespace the containers are unreachable. The demo reports this and falls back
     // to the built-in engine.
     let outside = Demo::start("auto", &["env", &format!("DOCKER_HOST=unix://{socket}")]);
-    assert!(outside.printed("its containers can't be reached from here"), "{}", outside.output());
+    assert!(outside.printed("its containers are not reachable from this process"), "{}", outside.output());
     assert!(outside.run_ok("curl http://127.0.0.1:").starts_with("Hello from greeter 1 "));
     assert!(!docker(&["images"]).contains("demo/greeter"));
     outside.stop();

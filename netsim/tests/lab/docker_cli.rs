@@ -173,7 +173,7 @@ fn host_network_devices_and_templates_reach_containers() {
     }
     let (succeeded, error) =
         cli.command(&cli.lab.socket(1), &format!("service create --network host -p 80:5000 {}", image("1")));
-    assert!(!succeeded && error.contains("can't be reached through the mesh"), "{error}");
+    assert!(!succeeded && error.contains("cannot be reached through the mesh"), "{error}");
     cli.run(2, "service rm web");
     cli.wait_for_output(1, "ps -aq", str::is_empty);
 }

@@ -196,7 +196,7 @@ async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
     let addrs: Vec<SocketAddr> =
         tokio::net::lookup_host(&target).await.map_err(|error| resolve_error(error.to_string()))?.collect();
     match addrs.is_empty() {
-        true => Err(resolve_error("the name has no address".to_owned())),
+        true => Err(resolve_error("the name does not resolve to an address".to_owned())),
         false => Ok(addrs),
     }
 }

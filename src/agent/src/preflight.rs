@@ -76,12 +76,12 @@ impl DataDirBaseline {
 pub async fn ping_engine(socket: &Path) -> Result<(), StartError> {
     let reason = match tokio::time::timeout(PING_TIMEOUT, DockerEngine::new(socket).ping()).await {
         Ok(Ok(())) => return Ok(()),
-        _ if std::fs::symlink_metadata(socket).is_err() => "there is no such socket".to_owned(),
+        _ if std::fs::symlink_metadata(socket).is_err() => "the socket does not exist".to_owned(),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no response within {} s", PING_TIMEOUT.as_secs()),
     };
     Err(StartError {
-        reason: format!("--engine unix://{}: no Docker Engine answers there: {reason}", socket.display()),
+        reason: format!("--engine unix://{}: cannot connect to the Docker Engine: {reason}", socket.display()),
         hint: "start Docker, set its socket with --engine unix:///PATH, or use --engine demo to simulate containers",
     })
 }
@@ -106,7 +106,7 @@ mod tests {
             baseline.check_engine(&start_options.resolve().unwrap()).await
         };
         let error = start("standby", true).await.unwrap_err().to_string();
-        assert!(error.starts_with("--engine unix:///") && error.contains("there is no such socket"), "{error}");
+        assert!(error.starts_with("--engine unix:///") && error.contains("the socket does not exist"), "{error}");
         start("standby", true).await.expect("a node that was on standby before needs no engine");
         start("standby", false).await.expect_err("creating a cluster needs an engine");
         DataDir::open(root.path().join("standby")).unwrap().save(&Identity::new_cluster(wall()).unwrap()).unwrap();

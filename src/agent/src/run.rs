@@ -312,7 +312,7 @@ fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
     let overrides: MemberOverrides = serde_json::from_slice(&bytes).with_context(error_context)?;
     if overrides.version != MEMBER_VERSION {
         let age = if overrides.version > MEMBER_VERSION { "newer" } else { "older" };
-        return Err(anyhow::anyhow!("its version {} is {age} than this build reads", overrides.version)
+        return Err(anyhow::anyhow!("its version {} is {age} than the version this build supports", overrides.version)
             .context(error_context()));
     }
     Ok(overrides.apply_to(config.clone()))

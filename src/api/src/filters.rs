@@ -33,7 +33,7 @@ impl Filters {
         if let Some(unknown) = keys.keys().find(|key| !accepted.contains(&key.as_str())) {
             // Keys that start with `_` are internal to Docker, so the error does not list them.
             let known: Vec<&str> = accepted.iter().copied().filter(|key| !key.starts_with('_')).collect();
-            let message = format!("invalid filter '{unknown}' (known here: {})", known.join(", "));
+            let message = format!("invalid filter '{unknown}' (supported filters: {})", known.join(", "));
             return Err(ApiError::invalid(message).with_code(ErrorCode::InvalidFilter));
         }
         let values = |values| match values {
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn unknown_key_and_invalid_json_are_rejected() {
         let failure = Filters::parse(r#"{"colour":{"red":true}}"#, &["_up-to-date", "name"]).unwrap_err();
-        assert_eq!(failure.body.message, "invalid filter 'colour' (known here: name)");
+        assert_eq!(failure.body.message, "invalid filter 'colour' (supported filters: name)");
         assert!(Filters::parse(r#"{"_up-to-date":{"true":true}}"#, &["_up-to-date", "name"]).is_ok());
         assert!(Filters::parse("{", &["name"]).is_err());
     }

@@ -183,7 +183,7 @@ async fn relay(client: OnUpgrade, engine: OnUpgrade, stop: CancellationToken, up
     };
     tokio::select! {
         result = copying => if let Err(error) = result {
-            tracing::debug!(%error, "upgraded connection broke");
+            tracing::debug!(%error, "upgraded connection failed");
         },
         () = stop.cancelled() => {}
         () = cancel.cancelled() => {}

@@ -56,7 +56,7 @@ impl ParsedRequest {
             Ok(_) => Err(ApiError::invalid(format!(
                 "X-Registry-Auth is longer than {MAX_REGISTRY_AUTH_BYTES} bytes (MAX_REGISTRY_AUTH_BYTES)"
             ))),
-            Err(_) => Err(ApiError::invalid("X-Registry-Auth isn't base64 text")),
+            Err(_) => Err(ApiError::invalid("X-Registry-Auth is not valid base64")),
         }
     }
 }
@@ -100,9 +100,9 @@ impl Query {
     /// read. `current` is the object's actual version, and `kind` names the object type in errors.
     pub fn version(&self, kind: &str, current: Hlc) -> Result<Hlc, ApiError> {
         let text = self.0.get("version").map_or("", String::as_str);
-        let version = text
-            .parse()
-            .map_err(|_| ApiError::invalid(format!("invalid {kind} version '{text}': expected its Version.Index")))?;
+        let version = text.parse().map_err(|_| {
+            ApiError::invalid(format!("invalid {kind} version '{text}': expected the object's Version.Index"))
+        })?;
         Ok(if rounded_by_javascript(text, version, current.0) { current } else { Hlc(version) })
     }
 
@@ -129,16 +129,16 @@ async fn read_body(body: Body) -> Result<String, ApiError> {
     let reading = axum::body::to_bytes(body, MAX_API_BODY_BYTES);
     let bytes = tokio::time::timeout(BODY_TIMEOUT, reading)
         .await
-        .map_err(|_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "the request's body took too long to arrive"))?
+        .map_err(|_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body"))?
         .map_err(|error| match std::error::Error::source(&error) {
             Some(source) if source.is::<http_body_util::LengthLimitError>() => ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                format!("the request's body is larger than {MAX_API_BODY_BYTES} bytes (MAX_API_BODY_BYTES)"),
+                format!("the request body is larger than {MAX_API_BODY_BYTES} bytes (MAX_API_BODY_BYTES)"),
             ),
-            _ => ApiError::invalid(format!("can't read the request's body: {error}")),
+            _ => ApiError::invalid(format!("cannot read the request body: {error}")),
         })?;
     String::from_utf8(bytes.into())
-        .map_err(|error| ApiError::invalid(format!("the request's body isn't UTF-8: {error}")))
+        .map_err(|error| ApiError::invalid(format!("the request body is not valid UTF-8: {error}")))
 }
 
 /// Parses JSON. The error includes the line and column.

@@ -161,7 +161,7 @@ pub(super) fn without_engine(method: &Method, segments: &[&str]) -> ApiResult {
         }
         // `docker inspect` matches on "not supported" and then tries services and tasks.
         _ => Err(ApiError::unsupported(format!(
-            "{method} /{} is not supported here: it needs a Docker Engine, and this node runs none; nodes, services and tasks work",
+            "{method} /{} is not supported on this node: it needs a Docker Engine, but this node has none; the node, service and task endpoints are available",
             segments.join("/")
         ))),
     }

@@ -71,7 +71,7 @@ async fn clear_stale(path: &Path) -> anyhow::Result<()> {
         bail!("{} exists and is not a socket: move it or choose another path for the API socket", path.display());
     }
     match UnixStream::connect(path).await {
-        Ok(_) => bail!("--socket {}: another agent is listening there: choose another path", path.display()),
+        Ok(_) => bail!("--socket {}: another agent is listening on this socket: choose another path", path.display()),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             std::fs::remove_file(path).with_context(|| format!("removing the stale socket {}", path.display()))
         }

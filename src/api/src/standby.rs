@@ -172,7 +172,7 @@ fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     if body.auto_lock_managers
         || spec.encryption_config.as_ref().is_some_and(|config| config.auto_lock_managers == Some(true))
     {
-        return reject("AutoLockManagers", "a peer cluster has no lock");
+        return reject("AutoLockManagers", "a peer cluster does not support autolock");
     }
     // The docker CLI sends 24 by default.
     if body.default_addr_pool.is_some_and(|pool| !pool.is_empty()) || ![0, 24].contains(&body.subnet_size) {
@@ -215,7 +215,7 @@ fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     // Never include the token in responses or logs.
     if token.starts_with("SWMTKN-") {
         return Err(ApiError::invalid(
-            "invalid join token: this is a token of Docker Swarm; run `docker swarm join-token worker` or `peer token` \
+            "invalid join token: this is a Docker Swarm token; run `docker swarm join-token worker` or `peer token` \
                  on a node of the peer cluster to get its token",
         ));
     }
@@ -275,7 +275,7 @@ fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
         }
     };
     if addr.port() == 0 {
-        return Err(invalid_addr("listen", text, "the port can't be 0"));
+        return Err(invalid_addr("listen", text, "the port cannot be 0"));
     }
     Ok(addr)
 }

@@ -49,7 +49,8 @@ pub type TlsConfigFactory = Box<dyn Fn() -> anyhow::Result<Arc<ServerConfig>> + 
 
 /// Binds the TCP listener.
 pub async fn bind(addr: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(addr).await.with_context(|| format!("--api tcp://{addr}: can't listen there"))?;
+    let listener =
+        TcpListener::bind(addr).await.with_context(|| format!("--api tcp://{addr}: cannot listen on this address"))?;
     // Accepted connections inherit TCP keepalive, so a client that disappears frees its connection
     // slot.
     peer_mesh::configure_socket(&listener);

@@ -271,7 +271,7 @@ mod tests {
             "VoterSetEpoch": 1, "Node": { "ID": "n1", "Hostname": "node1", "Addr": "10.0.0.1:7373", "State": "ready", "Liveness": "alive" },
             "Voters": [{ "ID": "n1", "Hostname": "node1", "Liveness": "alive" }, { "ID": "n2", "Hostname": "node2", "Liveness": "down" }],
             "Nodes": { "Total": 5, "Ready": 2, "Down": 3 }, "Services": 4, "Tasks": 22, "TasksHere": 4, "TasksRunning": 12, "TasksOnDownNodes": 2, "TasksRunningHere": 3, "TasksEnded": 7, "Records": 120, "RefusedRecords": 0,
-            "Pending": [{ "Service": "web", "Reason": "pending: held by 1 of 5 nodes", "Detail": "held by 1 of 5 nodes" }, { "Change": "node four", "Reason": "held by 1 of 5 nodes" }], "Warnings": ["no majority of the voters is alive"],
+            "Pending": [{ "Service": "web", "Reason": "pending: stored on 1 of 5 nodes", "Detail": "stored on 1 of 5 nodes" }, { "Change": "node four", "Reason": "stored on 1 of 5 nodes" }], "Warnings": ["no majority of the voters is alive"],
         })
     }
 
@@ -285,8 +285,8 @@ mod tests {
             out.text(),
             "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\nQuorum:     NO: only 1 of 2 voters reachable\n\
              Leader:     none\nVoters:     node1, node2 (down)\nNodes:      5 (2 ready, 3 down)\nServices:   4\nTasks:      12 running (3 on this node), 1 not running yet, 2 on nodes that are down, 7 finished (kept as history)\n\
-             Records:    120\nPending:    web: held by 1 of 5 nodes\n\
-             Pending:    node four: held by 1 of 5 nodes\n"
+             Records:    120\nPending:    web: stored on 1 of 5 nodes\n\
+             Pending:    node four: stored on 1 of 5 nodes\n"
         );
         assert_eq!(err.text(), "warning: no majority of the voters is alive\n");
     }

@@ -114,7 +114,7 @@ pub fn stored_auth(image: &str) -> Result<Option<String>, CliError> {
     match std::fs::read_to_string(config_file()) {
         Ok(text) => auth_from_config(&text, registry(image)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(CliError::new(format!("can't read {}: {error}", config_file().display()))),
+        Err(error) => Err(CliError::new(format!("cannot read {}: {error}", config_file().display()))),
     }
 }
 
@@ -150,7 +150,7 @@ fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliE
         let reason = if store.is_empty() {
             "empty".to_owned()
         } else {
-            format!("in the credential store {store:?}, which peer can't read")
+            format!("in the credential store {store:?}, which peer cannot read")
         };
         return Err(CliError::new(format!("the credentials for {key} are {reason}"))
             .hint("store them in Docker's config.json: remove the credsStore setting and run docker login again"));

@@ -42,7 +42,7 @@ impl ListArgs {
     /// filter would make `-q` print too many ids.
     pub fn reject_filters(&self, noun: &str) -> Result<(), CliError> {
         match self.filter.first() {
-            Some((key, _)) => Err(CliError::usage(format!("--filter {key}: {noun} can't be filtered"))),
+            Some((key, _)) => Err(CliError::usage(format!("--filter {key}: {noun} cannot be filtered"))),
             None => Ok(()),
         }
     }

@@ -69,7 +69,7 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
     });
     list::print_rows(&args.list, &HEADER, rows, console)?;
     for port in mesh.ports.iter().filter(|port| !port.blocked.is_empty()) {
-        console.warn(&format!("port {} can't be opened on this node: {}", port.port, port.blocked));
+        console.warn(&format!("port {} cannot be opened on this node: {}", port.port, port.blocked));
     }
     Ok(())
 }
@@ -152,7 +152,7 @@ mod tests {
              80/tcp    protocol=http   userspace   web       web.2     node2     draining   1         10        1\n\
              90/tcp                    kernel      db                            blocked    0         -         2\n"
         );
-        assert_eq!(err, "warning: port 90 can't be opened on this node: address in use\n");
+        assert_eq!(err, "warning: port 90 cannot be opened on this node: address in use\n");
     }
 
     #[tokio::test]

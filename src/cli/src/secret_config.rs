@@ -198,7 +198,7 @@ fn read_base64(file: &str) -> Result<String, CliError> {
     };
     let name = if file == "-" { "standard input" } else { file };
     result.map_err(|error| {
-        CliError::new(format!("can't read {name}: {error}"))
+        CliError::new(format!("cannot read {name}: {error}"))
             .hint("specify the file that contains the content, or - for standard input")
     })?;
     if bytes.len() as u64 > MAX_CONTENT_BYTES {

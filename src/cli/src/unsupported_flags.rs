@@ -85,7 +85,7 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
     UnsupportedFlags {
         commands: CREATE_AND_UPDATE,
         flags: &["--ipc", "--pid", "--userns", "--uts", "--cgroupns", "--cgroup-parent"],
-        reason: "a service can't share the node's namespaces or cgroups",
+        reason: "a service cannot share the node's namespaces or cgroups",
         alternative: "run the container outside the cluster, with docker run on each node",
     },
     UnsupportedFlags {

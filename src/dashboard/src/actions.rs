@@ -81,7 +81,7 @@ pub async fn perform(
         Action::Resume { service } => {
             let ServiceView { service, index, spec_json, rollout, .. } = find(&dashboard, service).await?;
             if !rollout.is_some_and(|rollout| rollout.state.is_paused()) {
-                return Err(ApiError::invalid(format!("the update of service {} isn't paused", service.name)));
+                return Err(ApiError::invalid(format!("the update of service {} is not paused", service.name)));
             }
             Request::UpdateService { id: service.id, version: Some(index), spec_json, auth: None }
         }

@@ -119,7 +119,8 @@ pub async fn serve(
     sources: DashboardSources,
     stop: CancellationToken,
 ) -> anyhow::Result<DashboardServer> {
-    let listener = TcpListener::bind(addr).await.with_context(|| format!("--dashboard {addr}: can't listen there"))?;
+    let listener =
+        TcpListener::bind(addr).await.with_context(|| format!("--dashboard {addr}: cannot listen on this address"))?;
     let addr = listener.local_addr()?;
     let DashboardSources { agent, counters, recorder, events, logs, mesh, node_stats } = sources;
     let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());

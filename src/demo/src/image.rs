@@ -80,7 +80,7 @@ impl DemoDocker {
     async fn check_container(&self, id: &str) -> anyhow::Result<()> {
         self.docker.start_container(id, None::<StartContainerOptions>).await?;
         let result = timeout(TEST_CONTAINER_TIMEOUT, self.wait_for_greeter(id)).await;
-        result.map_err(|_| anyhow::anyhow!("its containers can't be reached from here"))?
+        result.map_err(|_| anyhow::anyhow!("its containers are not reachable from this process"))?
     }
 
     async fn wait_for_greeter(&self, id: &str) -> anyhow::Result<()> {

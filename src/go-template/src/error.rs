@@ -61,10 +61,10 @@ pub enum SyntaxError {
     #[error("more than {MAX_DEPTH} parentheses are nested")]
     TooDeep,
     /// A parenthesis is closed but was not opened.
-    #[error("a ) without its (")]
+    #[error("unmatched )")]
     UnmatchedCloseParen,
     /// A parenthesis is opened but not closed.
-    #[error("a ( without its )")]
+    #[error("unmatched (")]
     UnmatchedOpenParen,
     /// No built-in or custom function has this name.
     #[error("there is no function {0}")]
@@ -96,7 +96,7 @@ pub enum RenderError {
     #[error("there is no variable ${0}")]
     UndefinedVariable(String),
     /// In strict mode, the root value lacks a field.
-    #[error("there is no field {name} (there are {})", known.join(", "))]
+    #[error("there is no field {name} (available fields: {})", known.join(", "))]
     UnknownField {
         /// The missing field.
         name: String,
@@ -104,7 +104,7 @@ pub enum RenderError {
         known: Vec<String>,
     },
     /// A field is read from a value that is not a map.
-    #[error("can't read field .{name} of {found}")]
+    #[error("cannot read field .{name} of {found}")]
     NotAMap {
         /// The field.
         name: String,
@@ -112,7 +112,7 @@ pub enum RenderError {
         found: &'static str,
     },
     /// `range` is applied to a value of this type.
-    #[error("can't range over {0}")]
+    #[error("cannot range over {0}")]
     NotIterable(&'static str),
     /// `.Label` was not called with exactly one string.
     #[error("Label: expected one label name, for example .Label \"tier\"")]
@@ -139,10 +139,10 @@ pub enum RenderError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FunctionError {
     /// The function needs arguments, but has none.
-    #[error("can't be called with no arguments")]
+    #[error("cannot be called with no arguments")]
     NoArguments,
     /// The function does not accept arguments of these types.
-    #[error("can't be called with {}", .0.join(", "))]
+    #[error("cannot be called with {}", .0.join(", "))]
     WrongArguments(Vec<&'static str>),
     /// The result would exceed this number of bytes.
     #[error("the output exceeds the limit of {0} bytes")]
@@ -157,7 +157,7 @@ pub enum FunctionError {
     #[error("not a number")]
     NotANumber,
     /// Values of these two types cannot be compared.
-    #[error("can't compare {0} with {1}")]
+    #[error("cannot compare {0} with {1}")]
     Incomparable(&'static str, &'static str),
     /// `len` is applied to a value of this type.
     #[error("{0} has no length")]
@@ -171,7 +171,7 @@ pub enum FunctionError {
         len: usize,
     },
     /// `index` is applied to the wrong types.
-    #[error("can't look up {key} in {collection}")]
+    #[error("cannot look up {key} in {collection}")]
     InvalidIndex {
         /// The type of the key.
         key: &'static str,
@@ -185,7 +185,7 @@ pub enum FunctionError {
     #[error("no argument for %{0}")]
     MissingArgument(char),
     /// This `printf` verb is unknown, or does not apply to a value of this type.
-    #[error("%{0} can't format {1}")]
+    #[error("%{0} cannot format {1}")]
     InvalidVerb(char, &'static str),
     /// This width in a `printf` format is too large.
     #[error("a width of {0} is more than the {MAX_WIDTH} allowed")]

@@ -47,7 +47,7 @@ fn common_templates_render_like_go() {
 #[test]
 fn invalid_template_reports_specific_error() {
     for (text, expected) in [
-        ("{{.Nmae}}", "there is no field Nmae (there are "),
+        ("{{.Nmae}}", "there is no field Nmae (available fields: "),
         ("{{", "unclosed template action"),
         ("{{}}", "empty"),
         ("{{.Name", "unclosed template action"),
@@ -59,19 +59,19 @@ fn invalid_template_reports_specific_error() {
         ("{{frobnicate .Name}}", "there is no function frobnicate"),
         ("{{index.Labels \"x\"}}", "unexpected"),
         ("{{template \"x\"}}", "not supported"),
-        ("{{(.Name}}", "without its )"),
-        ("{{.Name)}}", "without its ("),
+        ("{{(.Name}}", "unmatched ("),
+        ("{{.Name)}}", "unmatched )"),
         ("{{.Name .Replicas}}", "only a function takes arguments"),
         ("{{.Name | .Replicas}}", "expected a function after |"),
         ("{{.Name | 5}}", "expected a function after |"),
-        ("{{upper 5}}", "upper: can't be called with a number"),
-        ("{{eq .Name 5}}", "can't compare a string with a number"),
-        ("{{.Name.First}}", "can't read field .First of a string"),
-        ("{{range .Name}}{{end}}", "can't range over a string"),
+        ("{{upper 5}}", "upper: cannot be called with a number"),
+        ("{{eq .Name 5}}", "cannot compare a string with a number"),
+        ("{{.Name.First}}", "cannot read field .First of a string"),
+        ("{{range .Name}}{{end}}", "cannot range over a string"),
         ("{{$x}}", "there is no variable $x"),
         ("{{$x = 1}}", "there is no variable $x"),
         ("{{index .Ports 9}}", "no entry 9"),
-        ("{{printf \"%d\" .Name}}", "%d can't format a string"),
+        ("{{printf \"%d\" .Name}}", "%d cannot format a string"),
         ("{{printf \"%99999d\" 1}}", "more than the 1000 allowed"),
     ] {
         let error = render_text(text, &service()).expect_err(text);

@@ -183,7 +183,7 @@ impl Identity {
         let cert = certs::issue_server(names, &key, &issuer(&self.pem.ca, &self.pem.ca_key)?, now)?;
         let chain = vec![read_cert(IdentityPart::Cert, &cert)?, self.ca.clone()];
         let key = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes())
-            .map_err(|e| invalid_part(IdentityPart::Key, format!("can't be read: {e}")))?;
+            .map_err(|e| invalid_part(IdentityPart::Key, format!("cannot be read: {e}")))?;
         Ok((chain, key))
     }
 
@@ -241,7 +241,7 @@ impl Identity {
     /// Returns the node's private key.
     pub fn private_key(&self) -> Result<PrivateKeyDer<'static>, IdentityError> {
         PrivateKeyDer::from_pem_slice(self.pem.key.as_bytes())
-            .map_err(|e| invalid_part(IdentityPart::Key, format!("can't be read: {e}")))
+            .map_err(|e| invalid_part(IdentityPart::Key, format!("cannot be read: {e}")))
     }
 
     /// Returns the digest of the CA certificate.
@@ -286,15 +286,15 @@ fn invalid_part(part: IdentityPart, reason: String) -> IdentityError {
 fn issuer(ca_pem: &str, ca_key_pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     let key = read_key(IdentityPart::CaKey, ca_key_pem)?;
     Issuer::from_ca_cert_pem(ca_pem, key)
-        .map_err(|e| invalid_part(IdentityPart::Ca, format!("can't issue certificates: {e}")))
+        .map_err(|e| invalid_part(IdentityPart::Ca, format!("cannot issue certificates: {e}")))
 }
 
 fn read_cert(part: IdentityPart, pem: &str) -> Result<CertificateDer<'static>, IdentityError> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| invalid_part(part, format!("can't be read: {e}")))
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| invalid_part(part, format!("cannot be read: {e}")))
 }
 
 fn read_key(part: IdentityPart, pem: &str) -> Result<KeyPair, IdentityError> {
-    KeyPair::from_pem(pem).map_err(|e| invalid_part(part, format!("can't be read: {e}")))
+    KeyPair::from_pem(pem).map_err(|e| invalid_part(part, format!("cannot be read: {e}")))
 }
 
 fn check_key(part: IdentityPart, key_pem: &str, cert: &CertificateDer<'_>) -> Result<(), IdentityError> {
@@ -311,7 +311,7 @@ fn check_signed(cert: &CertificateDer<'_>, ca: &CertificateDer<'_>) -> Result<()
     let mut roots = RootCertStore::empty();
     roots.add(ca.clone()).map_err(|e| invalid_part(IdentityPart::Ca, format!("is not a valid CA: {e}")))?;
     let parsed = ParsedCertificate::try_from(cert)
-        .map_err(|e| invalid_part(IdentityPart::Cert, format!("can't be read: {e}")))?;
+        .map_err(|e| invalid_part(IdentityPart::Cert, format!("cannot be read: {e}")))?;
     let from_s = u64::try_from(Validity::from_cert(cert)?.from_s).unwrap_or(0);
     let at = UnixTime::since_unix_epoch(Duration::from_secs(from_s));
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;

@@ -35,15 +35,15 @@ pub enum TokenError {
     #[error("not a join token (expected {PREFIX}-{VERSION}-…)")]
     Prefix,
     /// The token has this version, which is newer than this build or not a number.
-    #[error("a token of version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node")]
+    #[error("the token has version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node")]
     Version(String),
     /// The token has this version, which is older than this build reads.
     #[error(
-        "a token of version {0}, which is older than this build reads ({VERSION}): upgrade peer on the node that printed it"
+        "the token has version {0}, which is older than this build reads ({VERSION}): upgrade peer on the node that printed it"
     )]
     OlderVersion(u32),
     /// The digest or the secret is too short.
-    #[error("the token is cut short: its {part} has {actual} of {expected} characters")]
+    #[error("the token is truncated: its {part} has {actual} of {expected} characters")]
     Truncated {
         /// The name of the short part.
         part: &'static str,

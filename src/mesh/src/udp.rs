@@ -240,7 +240,7 @@ pub async fn serve(
         let meta = match received {
             Ok(meta) => meta,
             Err(error) => {
-                tracing::warn!(port = port.1, %error, "can't receive a datagram");
+                tracing::warn!(port = port.1, %error, "cannot receive a datagram");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }

@@ -431,7 +431,7 @@ async fn accept_loop(
             Err(error) => {
                 // The likely cause is a lack of file descriptors. Clients wait in the backlog until
                 // other connections close.
-                tracing::warn!(port = port.1, %error, "can't accept a connection");
+                tracing::warn!(port = port.1, %error, "cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }

@@ -10,7 +10,7 @@ pub enum UnitError {
     #[error("{0:?} is not a duration: expected a number and a unit (ns, us, ms, s, m, h), for example 500ms or 1m30s")]
     InvalidDuration(String),
     /// The duration starts with a minus sign.
-    #[error("a duration can't be negative")]
+    #[error("a duration cannot be negative")]
     NegativeDuration,
     /// The duration exceeds `i64::MAX` nanoseconds.
     #[error("duration {0:?} is too long")]

@@ -236,7 +236,7 @@ impl Writer {
             let result = self.commit(&group);
             self.has_gap = result.is_err();
             if let Err(reason) = &result {
-                tracing::error!(requests = group.len(), "writing the state failed: {reason}");
+                tracing::error!(requests = group.len(), "cannot write the state file: {reason}");
             }
             for Job { id, .. } in group {
                 report(match &result {

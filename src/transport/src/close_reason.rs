@@ -59,12 +59,12 @@ impl std::fmt::Display for ConnectFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             ConnectFailure::Removed => f.write_str("this node was removed from the cluster"),
-            ConnectFailure::OtherCluster => f.write_str("the node there belongs to another cluster"),
+            ConnectFailure::OtherCluster => f.write_str("the remote node belongs to another cluster"),
             ConnectFailure::WrongCa => {
                 f.write_str("the cluster's CA does not match the token: this token belongs to another cluster")
             }
             ConnectFailure::Rejected(message) | ConnectFailure::Unreachable(message) => f.write_str(message),
-            ConnectFailure::PortClosed => f.write_str("nothing listens at that port"),
+            ConnectFailure::PortClosed => f.write_str("no agent is listening on that port"),
         }
     }
 }
@@ -83,7 +83,7 @@ fn reason_text(code: VarInt) -> &'static str {
         SUPERSEDED => "replaced by a newer connection",
         PROTOCOL_VIOLATION => "protocol violation",
         BUSY => "busy, try again",
-        DUPLICATE_NODE => "another agent runs as this node: was its data directory copied?",
+        DUPLICATE_NODE => "another agent is using this node's identity: was its data directory copied?",
         _ => "done",
     }
 }
@@ -100,7 +100,7 @@ pub fn classify(error: &ConnectionError) -> ConnectFailure {
         }
         ConnectionError::TransportError(error) => classify_code(error.code, || error.reason.clone(), false),
         ConnectionError::TimedOut => ConnectFailure::Unreachable("no response".to_owned()),
-        ConnectionError::Reset => ConnectFailure::Unreachable("the agent there was restarted".to_owned()),
+        ConnectionError::Reset => ConnectFailure::Unreachable("the remote agent was restarted".to_owned()),
         ConnectionError::VersionMismatch => {
             ConnectFailure::Rejected("the peer uses an incompatible QUIC version".to_owned())
         }
@@ -114,7 +114,7 @@ pub fn classify(error: &ConnectionError) -> ConnectFailure {
 fn classify_code(code: TransportErrorCode, reason_phrase: impl FnOnce() -> String, from_peer: bool) -> ConnectFailure {
     match u64::from(code) {
         ALERT_REVOKED if from_peer => ConnectFailure::Removed,
-        ALERT_REVOKED => ConnectFailure::Rejected("the node there was removed from the cluster".to_owned()),
+        ALERT_REVOKED => ConnectFailure::Rejected("the remote node was removed from the cluster".to_owned()),
         ALERT_UNKNOWN_CA => ConnectFailure::OtherCluster,
         ALERT_EXPIRED if from_peer => ConnectFailure::Rejected(
             "this node's certificate is not valid according to the peer's clock; check both clocks".to_owned(),

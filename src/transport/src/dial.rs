@@ -43,7 +43,7 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
         let connecting = state
             .endpoint
             .connect_with(credentials.client, addr, &name)
-            .map_err(|e| ConnectFailure::Unreachable(format!("can't connect: {e}")))?;
+            .map_err(|e| ConnectFailure::Unreachable(format!("cannot connect: {e}")))?;
         let conn = connecting.await.map_err(|e| distrust_unauthenticated(classify(&e)))?;
         // The TLS verifier has already checked this. Check again as defense in depth.
         if tls::authenticated_node(&conn) != Some(node) {

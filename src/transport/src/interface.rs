@@ -10,7 +10,7 @@ pub enum AddressError {
     #[error("{0:?} is not a valid port")]
     InvalidPort(String),
     /// The network interfaces could not be listed.
-    #[error("can't list the interfaces: {0}")]
+    #[error("cannot list the interfaces: {0}")]
     ListInterfaces(io::Error),
     /// The argument is not an IP address and names no interface.
     #[error("neither an IP address nor a network interface of this machine ({})", known.join(", "))]

@@ -99,7 +99,7 @@ pub struct JoinOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
     /// The list of addresses was empty.
-    #[error("no address to join was given")]
+    #[error("no join address was specified")]
     NoAddress,
     /// A hostname could not be resolved.
     #[error("no such host: {host}: {reason}")]
@@ -110,7 +110,7 @@ pub enum JoinError {
         reason: String,
     },
     /// No agent responded at the address.
-    #[error("no answer from {addr}: {reason}")]
+    #[error("no response from {addr}: {reason}")]
     Unreachable {
         /// The last address that was tried.
         addr: SocketAddr,
@@ -148,7 +148,7 @@ pub enum JoinError {
         reason: String,
     },
     /// A local operation failed, such as generating a key or opening a socket.
-    #[error("this machine can't join: {0}")]
+    #[error("this machine cannot join: {0}")]
     Local(String),
 }
 
@@ -210,7 +210,7 @@ async fn exchange(addr: SocketAddr, token: &Token, request: &JoinRequest) -> Res
     let connected = async {
         tokio::select! {
             result = connecting => result.map_err(|e| to_join_error(addr, close_reason::classify(&e))),
-            () = port_probe::complete_if_closed(addr) => Err(no_response("nothing listens at that port".to_owned())),
+            () = port_probe::complete_if_closed(addr) => Err(no_response("no agent is listening on that port".to_owned())),
         }
     };
     let conn = timeout(CONNECT_TIMEOUT, connected)
@@ -292,7 +292,7 @@ fn to_join_error(addr: SocketAddr, failure: ConnectFailure) -> JoinError {
     match failure {
         ConnectFailure::WrongCa => JoinError::OtherCluster { addr },
         ConnectFailure::Unreachable(reason) => {
-            unreachable_error(addr, format!("{reason} (does an agent run there, and is its UDP port open?)"))
+            unreachable_error(addr, format!("{reason} (check that the agent is running and that its UDP port is open)"))
         }
         other => JoinError::Refused { addr, reason: other.to_string() },
     }

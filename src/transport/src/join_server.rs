@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 enum Refusal {
     #[error("too many wrong tokens from {ip}: try again in {} s", wait.as_secs() + 1)]
     RateLimited { ip: IpAddr, wait: Duration },
-    #[error("can't read the request: {0}")]
+    #[error("cannot read the request: {0}")]
     Malformed(codec::CodecError),
     #[error("the host name is empty, too long or not printable")]
     InvalidHostname,

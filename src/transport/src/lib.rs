@@ -198,7 +198,7 @@ pub type JoinService = Arc<dyn Fn(JoinAttempt) -> JoinFuture + Send + Sync>;
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The UDP socket could not be set up.
-    #[error("can't listen on {addr} (UDP): {error}")]
+    #[error("cannot listen on {addr} (UDP): {error}")]
     Listen {
         /// The requested address.
         addr: SocketAddr,

@@ -363,7 +363,7 @@ impl NetState {
             let (rejected_addr, active_addr) =
                 (link.conn.remote_address(), peer.preferred_link().map(|link| link.conn.remote_address()));
             if reconnects > 1 {
-                tracing::error!(%node, %rejected_addr, ?active_addr, "two agents run as this node: was its data directory copied?");
+                tracing::error!(%node, %rejected_addr, ?active_addr, "two agents are using this node's identity: was its data directory copied?");
             }
             return close_reason::close(&link.conn, close_reason::DUPLICATE_NODE);
         }

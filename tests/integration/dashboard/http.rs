@@ -145,7 +145,7 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
         (json!({"action": "scale", "service": id, "replicas": -1}), "expected u32"),
         (json!({"action": "scale", "service": unknown_id, "replicas": 1}), "not found"),
         (json!({"action": "update-image", "service": id, "image": "Not An Image"}), "Image"),
-        (json!({"action": "resume", "service": id}), "isn't paused"),
+        (json!({"action": "resume", "service": id}), "is not paused"),
         (json!({"action": "availability", "node": unknown_id, "availability": "asleep"}), "asleep"),
         (json!("scale"), "expected"),
     ] {

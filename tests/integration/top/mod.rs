@@ -118,7 +118,7 @@ fn fake_response(path: &str) -> Value {
             "Spec": {"Role": "manager", "Availability": if n == 2 { "drain" } else { "active" }, "Labels": {}},
             "Description": {"Hostname": format!("node{n}"), "Engine": {"EngineVersion": "28.0.1"}},
             "Status": {"State": state, "Addr": format!("10.0.0.{n}"),
-                "Message": if state == "down" { "down: doesn't answer" } else { "" }},
+                "Message": if state == "down" { "down: not responding" } else { "" }},
             "ManagerStatus": {"Leader": leader, "Reachability": "reachable", "Addr": format!("10.0.0.{n}:7373")},
             "PeerStatus": {"Liveness": if state == "down" { "down" } else { "alive" }, "Voter": true, "Self": n == 1},
         })
@@ -177,7 +177,7 @@ fn fake_response(path: &str) -> Value {
         _ if path.starts_with("/peer/status") => json!({
             "ClusterID": "c", "Quorum": true, "Node": {"Hostname": "node1", "Addr": "10.0.0.1:7373"},
             "Leader": {"Hostname": "node1", "Term": 4}, "Nodes": {"Total": 3, "Ready": 2, "Away": 0, "Down": 1},
-            "Warnings": ["published port 80 can't be opened on node2: address in use"],
+            "Warnings": ["published port 80 cannot be opened on node2: address in use"],
         }),
         _ => json!({}),
     }

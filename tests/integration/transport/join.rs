@@ -146,7 +146,7 @@ async fn unreachable_address_is_skipped_unless_it_is_the_last() {
     assert!(matches!(&error, JoinError::Unreachable { addr, .. } if *addr == silent_addr), "{error}");
     drop(silent_socket);
     let closed_port_error = join(&addrs[..1], &server.token, "box", listen, wall()).await.unwrap_err();
-    assert!(closed_port_error.to_string().contains("nothing listens"), "{closed_port_error}");
+    assert!(closed_port_error.to_string().contains("no agent is listening"), "{closed_port_error}");
     let no_address_error = join(&[], &server.token, "box", listen, wall()).await.unwrap_err();
     assert_eq!(no_address_error, JoinError::NoAddress);
 }
@@ -183,7 +183,7 @@ async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
     send.write_all(b"garbage").await.unwrap();
     send.finish().unwrap();
     let response = timeout(TIMEOUT, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
-    assert!(String::from_utf8_lossy(&response).contains("can't read the request"), "{response:?}");
+    assert!(String::from_utf8_lossy(&response).contains("cannot read the request"), "{response:?}");
     conn.close(0u32.into(), b"");
     // An oversized request is not read completely.
     let conn = rogue.connect(&server.node).await.unwrap();

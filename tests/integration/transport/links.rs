@@ -171,7 +171,7 @@ async fn killed_agent_on_running_host_is_detected_before_idle_timeout() {
     a.link_lost(id).await;
     // A new dial also fails before the handshake timeout, because the host reports the closed port.
     let error = a.net.open_tunnel(id, addr).await.unwrap_err();
-    assert!(error.reason.contains("nothing listens"), "{error}");
+    assert!(error.reason.contains("no agent is listening"), "{error}");
 }
 
 #[tokio::test]

@@ -95,7 +95,7 @@ pub fn run(lab: &Lab, scenarios: &[LoadScenario], config: &ScenarioConfig) -> Re
         let batch = run_scenario(lab, *scenario, config).with_context(|| format!("scenario {scenario:?}"))?;
         for result in &batch {
             let note = if result.failures_allowed && result.report.failures() > 0 {
-                "  (can't be prevented on this port)"
+                "  (cannot be prevented on this port)"
             } else {
                 ""
             };

@@ -115,7 +115,7 @@ impl<'l> Cluster<'l> {
     pub fn node_id(&self, node: usize) -> Result<String> {
         let nodes = self.get("/nodes")?;
         let entry = nodes.as_array().into_iter().flatten().find(|listed| node_number(listed) == Some(node));
-        let id = entry.and_then(|node| node["ID"].as_str()).with_context(|| format!("node {node} isn't listed"))?;
+        let id = entry.and_then(|node| node["ID"].as_str()).with_context(|| format!("node {node} is not listed"))?;
         Ok(id.to_owned())
     }
 

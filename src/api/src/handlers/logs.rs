@@ -298,7 +298,7 @@ impl LogReader {
                     return None;
                 }
                 state.last_error.clone_from(&reason);
-                let text = format!("peer: lines of node {node} are missing: {reason}\n");
+                let text = format!("peer: logs from node {node} are incomplete: {reason}\n");
                 (task, true, 0, text.into_bytes())
             }
         };

@@ -164,7 +164,7 @@ async fn list(api: &Api, request: Request) -> ApiResult {
     if let Some(engine) = &api.engine {
         let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str()).to_owned();
         let engine_networks: Vec<RawObject> = engine.get_json(&path).await.map_err(|reason| {
-            ApiError::unavailable(format!("the Docker Engine of this node can't list its networks: {reason}"))
+            ApiError::unavailable(format!("the Docker Engine of this node cannot list its networks: {reason}"))
         })?;
         let is_cluster_bridge = |network: &RawObject| {
             let labels = network.object("Labels").unwrap_or_default();

@@ -47,7 +47,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     if !spec.name.is_empty() && spec.name != hostname {
         return Err(ApiError::invalid_field(
             "Name",
-            format!("a node's name is its host name ({hostname}), which can't be changed here"),
+            format!("cannot rename the node: its name is its hostname ({hostname})"),
         ));
     }
     match NodeRole::from(spec.role.as_str().to_ascii_lowercase().as_str()) {
@@ -55,8 +55,8 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
         NodeRole::Worker => {
             return Err(ApiError::invalid_field(
                 "Role",
-                "there is nothing to demote: every node can lead, and the voters are chosen among the live nodes; \
-                 to keep tasks off a node use --availability drain",
+                "cannot demote a node: every node is a manager, and the voters are chosen automatically; \
+                 to move tasks off a node, use --availability drain",
             ));
         }
         NodeRole::Other(_) => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role.as_str()))),

@@ -85,7 +85,7 @@ fn find_revision(revisions: &[RevisionView], service: &str, reference: &str) -> 
         [] => {
             let retained: Vec<String> = revisions.iter().map(number).collect();
             Err(ApiError::not_found(format!(
-                "service {service} has no revision {reference} (kept: {})",
+                "service {service} has no revision {reference} (available revisions: {})",
                 retained.join(", ")
             )))
         }
@@ -105,7 +105,7 @@ pub fn dashboard(api: &Api) -> ApiResult {
     match &api.deps.dashboard_link {
         Some(link) => response::ok(&DashboardResponse { link: link.clone() }),
         None => Err(ApiError::not_found(
-            "this node serves no dashboard: start it with --dashboard IP:PORT, or check its log if you already did",
+            "the dashboard is not running on this node: start the agent with --dashboard IP:PORT; if that flag is already set, check the agent's log",
         )),
     }
 }

@@ -24,7 +24,7 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let spec: SwarmSpec = request::json(&call.body)?;
     if spec.ca_config.as_ref().is_some_and(requests_ca_rotation) {
         return Err(ApiError::unsupported(
-            "the CA can't be rotated, and nothing was changed: all node certificates, all join tokens and the \
+            "the CA cannot be rotated, and nothing was changed: all node certificates, all join tokens and the \
                  encryption key for secrets depend on it, and staged rotation is not implemented. To revoke access, use \
                  `docker swarm join-token --rotate worker` for the join token, `peer node rm --force NODE` for a node, \
                  or `peer cert revoke NAME` for a client. If the CA key itself has leaked, create a new cluster",
@@ -65,8 +65,8 @@ pub async fn reject_already_member(api: &Api) -> ApiResult {
 pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
     if !call.query.flag("force") {
         return Err(ApiError::unavailable(
-            "this node is a manager, as every node is: `peer leave` on it moves its tasks away first and then leaves; \
-             `docker swarm leave --force` leaves at once, and its tasks start elsewhere after that",
+            "this node is a manager (every node is a manager): run `peer leave` on it to drain it and then leave, or \
+             `docker swarm leave --force` to leave immediately and reschedule its tasks afterwards",
         ));
     }
     let id = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.node;
@@ -90,5 +90,5 @@ pub fn unlock_key() -> ApiResult {
 
 /// Handles `POST /swarm/unlock`, which is not supported.
 pub fn unlock() -> ApiResult {
-    Err(ApiError::unsupported("a peer cluster has no lock"))
+    Err(ApiError::unsupported("a peer cluster does not support autolock"))
 }

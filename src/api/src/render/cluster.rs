@@ -98,7 +98,7 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
     for node in &snapshot.nodes {
         let Some(description) = node.description.as_ref().filter(|_| node.liveness != Liveness::Down) else { continue };
         for (port, reason) in &description.blocked_ports {
-            warnings.push(format!("published port {port} can't be opened on {}: {reason}", description.hostname));
+            warnings.push(format!("published port {port} cannot be opened on {}: {reason}", description.hostname));
         }
     }
     warnings
@@ -213,11 +213,11 @@ mod tests {
         snapshot.pending = vec![("node web3".to_owned(), views::PENDING)];
         let status = serde_json::to_value(status(&snapshot, "0.1.0", "in userspace")).unwrap();
         assert!(status["Warnings"][0].as_str().unwrap().contains("peer cluster recover"));
-        assert_eq!(status["Warnings"][1], "published port 7373 can't be opened on node2: address in use");
+        assert_eq!(status["Warnings"][1], "published port 7373 cannot be opened on node2: address in use");
         assert_eq!(
             status["Pending"],
-            json!([{ "Service": "web", "Reason": "pending: held by 1 of 3 nodes", "Detail": "held by 1 of 3 nodes" },
-                { "Change": "node web3", "Reason": "pending: held by 1 of 3 nodes", "Detail": "held by 1 of 3 nodes" }])
+            json!([{ "Service": "web", "Reason": "pending: stored on 1 of 3 nodes", "Detail": "stored on 1 of 3 nodes" },
+                { "Change": "node web3", "Reason": "pending: stored on 1 of 3 nodes", "Detail": "stored on 1 of 3 nodes" }])
         );
         assert_eq!(status["Leader"]["Hostname"], "node1");
         assert_eq!(status["Leader"]["Term"], 7);

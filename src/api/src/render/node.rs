@@ -114,7 +114,7 @@ fn status(view: &NodeView) -> NodeStatus {
         Liveness::Away => {
             notes.push("stopped gracefully and expected to return: its tasks stay assigned for now".to_owned())
         }
-        Liveness::Down => notes.push("down: doesn't answer".to_owned()),
+        Liveness::Down => notes.push("down: not responding".to_owned()),
     }
     match view.description.as_ref().map(|description| &description.engine) {
         Some(EngineState::Ready) => {}
@@ -123,7 +123,7 @@ fn status(view: &NodeView) -> NodeStatus {
         None => notes.push("no description received from this node yet".to_owned()),
     }
     let blocked = view.description.iter().flat_map(|description| &description.blocked_ports);
-    notes.extend(blocked.map(|(port, reason)| format!("port {port} can't be opened here: {reason}")));
+    notes.extend(blocked.map(|(port, reason)| format!("port {port} cannot be opened on this node: {reason}")));
     NodeStatus {
         state: state(view),
         message: notes.join("; "),

@@ -135,7 +135,7 @@ mod tests {
         view.awaits_quorum = true;
         let status = &rendered(&view)["UpdateStatus"];
         assert_eq!(status["State"], "paused");
-        assert!(status["Message"].as_str().unwrap().starts_with("pending: held by 1 of 3 nodes; "), "{status}");
+        assert!(status["Message"].as_str().unwrap().starts_with("pending: stored on 1 of 3 nodes; "), "{status}");
         view.service.rolled_back = true;
         assert_eq!(rendered(&view)["UpdateStatus"]["State"], "rollback_paused");
     }

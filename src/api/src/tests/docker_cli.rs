@@ -70,7 +70,7 @@ async fn node_commands_work() {
     assert!(server.run_failing("node rm node2").await.contains("is not down"));
     server.run("node rm --force node2").await;
     assert!(!server.run("node ls").await.contains("node2"));
-    assert!(server.run_failing("node demote node3").await.contains("nothing to demote"));
+    assert!(server.run_failing("node demote node3").await.contains("cannot demote a node"));
     server.stop().await;
 }
 
@@ -144,7 +144,7 @@ async fn version_info_and_swarm_commands_work() {
     assert!(server.run_failing("swarm init").await.contains("already part of the peer cluster"));
     assert!(server.run_failing("swarm leave").await.contains("peer leave"));
     assert!(server.run("swarm ca").await.contains("BEGIN CERTIFICATE"));
-    assert!(server.run_failing("swarm ca --rotate").await.contains("can't be rotated, and nothing was changed"));
+    assert!(server.run_failing("swarm ca --rotate").await.contains("cannot be rotated, and nothing was changed"));
     assert!(server.run_failing("ps").await.contains("Docker Engine"));
     server.stop().await;
 }

@@ -276,7 +276,7 @@ async fn agent_errors_and_warnings_reach_client() {
         let response = server.call("DELETE", "/services/web", Body::empty()).await;
         assert_eq!((response.status, response.json()), (status, body));
     }
-    let text = "pending: held by 1 of 3 nodes";
+    let text = "pending: stored on 1 of 3 nodes";
     let warnings = vec![Warning::new(WarningCode::Pending, text)];
     *server.agent.next_reply.lock().unwrap() = Some(Ok(WriteReceipt { id: "x".to_owned(), index: Hlc(1), warnings }));
     let response = server.call("POST", "/services/create", "{}").await;
@@ -287,7 +287,7 @@ async fn agent_errors_and_warnings_reach_client() {
     server.agent.state.lock().unwrap().services[0].pending = Some(views::PENDING);
     let service = server.get("/services/web").await.json();
     assert_eq!(service["PeerPending"], text);
-    assert_eq!(service["PeerPendingDetail"], "held by 1 of 3 nodes");
+    assert_eq!(service["PeerPendingDetail"], "stored on 1 of 3 nodes");
     server.stop().await;
 }
 
@@ -306,7 +306,7 @@ async fn node_can_be_updated_and_removed_but_not_demoted() {
 
     let demote = server.call("POST", &path, r#"{"Role":"worker","Availability":"active"}"#).await;
     assert_eq!(demote.status, StatusCode::BAD_REQUEST);
-    assert!(demote.message().contains("nothing to demote"));
+    assert!(demote.message().contains("cannot demote a node"));
     let typo = server.call("POST", &path, r#"{"Role":"manager","Availability":"drian"}"#).await;
     assert!(typo.message().contains("drian"));
 
@@ -382,7 +382,7 @@ async fn peer_endpoints_work() {
         CoreRequest::RollbackService { id, version: None, to: Some(views::revision_id(1)) }
     );
     let missing = server.call("POST", "/peer/services/web/rollback?to=9", Body::empty()).await;
-    assert_eq!(missing.message(), "service web has no revision 9 (kept: 1, 2)");
+    assert_eq!(missing.message(), "service web has no revision 9 (available revisions: 1, 2)");
     let change = history.json()[0]["Change"].as_str().unwrap().to_owned();
     let by_change = format!("/peer/services/web/rollback?to={change}");
     assert_eq!(server.call("POST", &by_change, Body::empty()).await.status, StatusCode::OK);

@@ -106,7 +106,7 @@ impl LocalCluster {
                 let socket = default_docker_socket();
                 if let Err(error) = self.use_docker(&socket).await {
                     outln!("Using the built-in demo engine: containers are simulated.")?;
-                    outln!("(Docker at {} can't be used: {error:#})", socket.display())?;
+                    outln!("(Docker at {} cannot be used: {error:#})", socket.display())?;
                     if let Err(error) = self.clean_up_docker().await {
                         outln!("(Cleanup failed, so demo resources may remain in Docker: {error:#})")?;
                         self.docker = None;

@@ -62,11 +62,11 @@ mod tests {
         let port_in_use = anyhow::Error::new(io::Error::from(ErrorKind::AddrInUse)).context("--dashboard 10.0.0.1:80");
         let in_use = DataDirError::InUse { dir: "/d".into(), pid: Some(7) };
         let errors: [(anyhow::Error, &str, Option<&str>); 9] = [
-            (listen(ErrorKind::AddrInUse), "can't listen on 10.0.0.1:7373", Some("--listen-addr")),
-            (listen(ErrorKind::AddrNotAvailable), "can't listen on 10.0.0.1:7373", Some("--listen-addr")),
+            (listen(ErrorKind::AddrInUse), "cannot listen on 10.0.0.1:7373", Some("--listen-addr")),
+            (listen(ErrorKind::AddrNotAvailable), "cannot listen on 10.0.0.1:7373", Some("--listen-addr")),
             (
                 join(JoinError::Unreachable { addr, reason: "timed out".to_owned() }),
-                "--join n1: no answer",
+                "--join n1: no response",
                 Some("UDP"),
             ),
             (join(JoinError::OtherCluster { addr }), "--join n1: 10.0.0.1:7373: the cluster's CA", Some("peer token")),

@@ -375,7 +375,7 @@ fn parse_flag_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), C
         return Ok((Ipv4Addr::UNSPECIFIED.into(), Some(port)));
     }
     match parse_ip_and_port(text).map_err(|reason| invalid_value(flag, text, reason))? {
-        (_, Some(0)) => Err(invalid_value(flag, text, "the port can't be 0")),
+        (_, Some(0)) => Err(invalid_value(flag, text, "the port cannot be 0")),
         parsed => Ok(parsed),
     }
 }

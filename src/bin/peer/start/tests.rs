@@ -101,7 +101,7 @@ fn invalid_value_error_names_flag() {
         ("--token TOKEN", "--token"),
         ("--join host --token SWMTKN-1-a-b", "--token"),
         ("--join host --token hunter2", "--token"),
-        ("--join host --token PEERTKN-1-hunter2", "--token: the token is cut short"),
+        ("--join host --token PEERTKN-1-hunter2", "--token: the token is truncated"),
     ] {
         let error = options(line).unwrap_err();
         assert!(error.message().starts_with(flag), "{line}: {error}");

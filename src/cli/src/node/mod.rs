@@ -157,7 +157,7 @@ fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
     match nodes.iter().any(is_schedulable) {
         true if is_down => format!("{node} is down: its tasks are replaced on other nodes, as after any node failure"),
         false if is_down => {
-            format!("{node} is down, and its tasks can't be replaced until another node is ready and active (see: peer node ls)")
+            format!("{node} is down, and its tasks cannot be replaced until another node is ready and active (see: peer node ls)")
         }
         true => {
             format!("Moving the node's tasks according to each service's update policy; check progress with: peer node ps {node}")
@@ -252,7 +252,7 @@ impl Update {
         spec.labels.extend(self.label_add.iter().cloned());
         for key in &self.label_rm {
             if spec.labels.remove(key).is_none() {
-                return Err(CliError::new(format!("can't remove label {key}: node {} has no such label", self.node)));
+                return Err(CliError::new(format!("cannot remove label {key}: node {} has no such label", self.node)));
             }
         }
         Ok(())
@@ -379,7 +379,7 @@ mod tests {
         let ready = [from_json(json!({ "Spec": { "Availability": "active" }, "Status": { "State": "ready" } }))];
         assert!(drain_notice("two", false, &ready).starts_with("Moving the node's tasks"));
         assert!(drain_notice("two", true, &ready).contains("are replaced on other nodes"));
-        assert!(drain_notice("two", true, &[]).contains("can't be replaced"));
+        assert!(drain_notice("two", true, &[]).contains("cannot be replaced"));
     }
 
     #[tokio::test]

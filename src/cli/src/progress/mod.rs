@@ -441,7 +441,7 @@ fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
         let Some(status) = &node.peer_status else { continue };
         for port in service.endpoint.ports.iter().map(|port| port.published()) {
             if let Some(reason) = status.blocked_ports.get(&port) {
-                warnings.push(format!("published port {port} can't be opened on {}: {reason}", node.hostname()));
+                warnings.push(format!("published port {port} cannot be opened on {}: {reason}", node.hostname()));
             }
         }
     }

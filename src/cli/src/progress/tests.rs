@@ -354,7 +354,7 @@ fn blocked_port_warning_names_node() {
     let nodes = [typed(node("node1", "ready")), typed(node("node2", "down"))];
     assert_eq!(
         blocked_port_warnings(&typed(service), &nodes),
-        ["published port 7373 can't be opened on node1: address in use"]
+        ["published port 7373 cannot be opened on node1: address in use"]
     );
 }
 

@@ -102,7 +102,7 @@ mod tests {
         let agent = FakeAgent::start(|request| {
             if request.path == "/services/web" {
                 let paused = json!({ "State": "paused" });
-                return (200, json!({ "UpdateStatus": paused, "PeerPending": "pending: held by 1 of 3 nodes" }));
+                return (200, json!({ "UpdateStatus": paused, "PeerPending": "pending: stored on 1 of 3 nodes" }));
             }
             let revision = |number: u64, image: &str, replicas: u64| {
                 json!({ "Number": number, "Current": number == 3, "Replaced": number == 1, "CreatedAt": "2026-11-22T20:35:30Z",

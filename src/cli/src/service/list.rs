@@ -193,11 +193,11 @@ mod tests {
     #[tokio::test]
     async fn pending_write_is_marked() {
         let mut service = fixtures::service_greeters();
-        service["PeerPending"] = json!("pending: held by 1 of 5 nodes");
-        service["PeerPendingDetail"] = json!("held by 1 of 5 nodes");
+        service["PeerPending"] = json!("pending: stored on 1 of 5 nodes");
+        service["PeerPendingDetail"] = json!("stored on 1 of 5 nodes");
         let (out, err) = run_ls(json!([service]), &["--format", "{{.Name}} {{.Replicas}}"]).await;
         assert_eq!(out, "greeters 1/1 (pending)\n");
-        assert_eq!(err, "note: greeters is pending: held by 1 of 5 nodes\n");
+        assert_eq!(err, "note: greeters is pending: stored on 1 of 5 nodes\n");
     }
 
     #[tokio::test]

@@ -24,7 +24,7 @@ pub enum MountError {
     UnknownField(String),
     #[error("invalid type {0:?}: expected bind, volume or tmpfs")]
     UnknownType(String),
-    #[error("{options_of}-* fields can't be used with type={kind}")]
+    #[error("{options_of}-* fields cannot be used with type={kind}")]
     OptionsOfOtherType { options_of: MountType, kind: MountType },
     #[error("target is missing: expected the path inside the container")]
     MissingTarget,

@@ -301,14 +301,20 @@ async fn create_resolves_image_sends_spec_and_waits() {
 async fn pending_write_is_reported_without_waiting() {
     let agent = FakeAgent::start(|request| match request.path.as_str() {
         "/services/create" => {
-            let pending = Warning::new(WarningCode::Pending, "pending: held by 1 of 5 nodes; spreads when they return");
+            let pending = Warning::new(
+                WarningCode::Pending,
+                "pending: stored on 1 of 5 nodes; the change will be replicated when more nodes are reachable",
+            );
             (201, json!(CreateResponse { id: "abc".to_owned(), warnings: Warnings::new(vec![pending]) }))
         }
         path => panic!("{path}"),
     });
     let (result, out, err) = run_command(&agent, &["create", "--no-resolve-image", "nginx"]).await;
     assert_eq!((result.unwrap_err().code(), out.as_str()), (4, "abc\n"));
-    assert_eq!(err, "warning: pending: held by 1 of 5 nodes; spreads when they return\n");
+    assert_eq!(
+        err,
+        "warning: pending: stored on 1 of 5 nodes; the change will be replicated when more nodes are reachable\n"
+    );
     let (result, ..) = run_command(&agent, &["create", "-d", "--no-resolve-image", "nginx"]).await;
     assert_eq!(result, Ok(()));
 }
@@ -378,7 +384,9 @@ async fn update_queries_registry_only_for_new_image() {
 async fn rollback_sends_requested_revision() {
     let agent = FakeAgent::start(|request| match request.method.as_str() {
         "GET" => (200, json!({ "ID": "abc", "Version": { "Index": 9 }, "Spec": fixtures::update_before()["Spec"] })),
-        _ if request.path.contains("to=7") => (404, json!({ "message": "service web has no revision 7 (kept: 1, 2)" })),
+        _ if request.path.contains("to=7") => {
+            (404, json!({ "message": "service web has no revision 7 (available revisions: 1, 2)" }))
+        }
         _ => (200, json!({})),
     });
     assert_eq!(run_command(&agent, &["rollback", "-d", "--to", "2", "web"]).await.0, Ok(()));
@@ -386,7 +394,7 @@ async fn rollback_sends_requested_revision() {
     assert_eq!(run_command(&agent, &["update", "-d", "--rollback", "web"]).await.0, Ok(()));
     assert_eq!(agent.requests().last().unwrap(), "POST /peer/services/abc/rollback?version=9");
     let error = run_command(&agent, &["rollback", "-d", "--to", "7", "web"]).await.0.unwrap_err();
-    assert_eq!(error.message(), "service web has no revision 7 (kept: 1, 2)");
+    assert_eq!(error.message(), "service web has no revision 7 (available revisions: 1, 2)");
     assert_eq!(error.hint_text(), Some("list the available revisions with: peer service history web"));
     let mixed = run_command(&agent, &["update", "--rollback", "--force", "web"]).await.0.unwrap_err();
     assert_eq!(mixed.message(), "other flags may not be combined with --rollback");

@@ -93,7 +93,7 @@ async fn refresh(client: &Client, since: Option<i64>) -> Result<(ClusterView, Op
 }
 
 async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut view: ClusterView) -> Result<(), CliError> {
-    let signal_error = |error: std::io::Error| CliError::new(format!("can't listen for signals: {error}"));
+    let signal_error = |error: std::io::Error| CliError::new(format!("cannot listen for signals: {error}"));
     let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
     let mut sighup = signal(SignalKind::hangup()).map_err(signal_error)?;
     let mut sigint = signal(SignalKind::interrupt()).map_err(signal_error)?;

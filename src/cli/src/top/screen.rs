@@ -73,7 +73,7 @@ impl Drop for Screen {
 }
 
 fn draw_error(error: std::io::Error) -> CliError {
-    CliError::new(format!("can't draw on the terminal: {error}"))
+    CliError::new(format!("cannot draw on the terminal: {error}"))
 }
 
 fn read_keys(keys: &mpsc::Sender<Input>) {

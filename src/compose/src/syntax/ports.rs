@@ -36,7 +36,7 @@ pub enum PortError {
     #[error(transparent)]
     Options(#[from] PortOptionsError),
     /// A port in host mode has routing mesh options.
-    #[error("routing mesh options can't be used in host mode, because the port bypasses the mesh")]
+    #[error("routing mesh options cannot be used in host mode, because the port bypasses the mesh")]
     OptionsInHostMode,
     /// The PROXY protocol is enabled on a port with this transport protocol.
     #[error("proxy-protocol requires a TCP port, but this port has protocol={0}")]

@@ -68,7 +68,7 @@ impl LocalDescription {
                 outbox.warn("the engine is reachable again");
             }
             (old, EngineState::Unreachable(reason)) if *old != state => {
-                outbox.warn(format!("the engine is unreachable: {reason}; its containers are left as they are"))
+                outbox.warn(format!("the engine is unreachable: {reason}; its containers are left unchanged"))
             }
             _ => {}
         }
@@ -105,7 +105,8 @@ impl LocalDescription {
         let describe = |port: u16| describe_published(port).unwrap_or_else(|| format!("port {port}"));
         let old = &self.description.blocked_ports;
         let blocked = ports.iter().filter(|(port, reason)| old.get(*port) != Some(*reason));
-        let blocked = blocked.map(|(port, reason)| format!("{} can't be opened here: {reason}", describe(*port)));
+        let blocked =
+            blocked.map(|(port, reason)| format!("{} cannot be opened on this node: {reason}", describe(*port)));
         // A port also leaves the list when it is no longer published. Do not report it as open.
         let open = old.keys().filter(|port| !ports.contains_key(*port)).filter_map(|port| describe_published(*port));
         let open = open.map(|port| format!("{port} is open now"));

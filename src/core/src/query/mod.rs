@@ -173,7 +173,7 @@ impl<'a> Query<'a> {
         }
         let describe = |record: &Record| match (&record.key, &record.value) {
             (Key::Cluster, _) => Some("the join token".to_owned()),
-            (Key::TaskHistoryLimit, _) => Some("the length of the task history".to_owned()),
+            (Key::TaskHistoryLimit, _) => Some("the task history limit".to_owned()),
             (Key::NodeSpec(node), _) => {
                 Some(format!("availability and labels of {}", self.cluster.store.hostname(*node)))
             }

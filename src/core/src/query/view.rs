@@ -192,7 +192,7 @@ pub struct ClusterView {
 }
 
 /// The replication progress of a write that a majority of the voters has not acknowledged. Displays
-/// as "pending: held by 1 of 5 nodes".
+/// as "pending: stored on 1 of 5 nodes".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingNote {
     /// The number of nodes that are known to have the write.
@@ -204,7 +204,7 @@ pub struct PendingNote {
 impl PendingNote {
     /// Returns the text without the "pending: " prefix.
     pub fn detail(&self) -> String {
-        format!("held by {} of {} nodes", self.stored_on, self.nodes)
+        format!("stored on {} of {} nodes", self.stored_on, self.nodes)
     }
 }
 

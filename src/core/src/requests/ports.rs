@@ -18,7 +18,7 @@ pub fn check_ports(spec: &ServiceSpec) -> Result<(), RequestError> {
     let (first, last) = (limits::NODE_PORT_RANGE.start(), limits::NODE_PORT_RANGE.end());
     if let Some(port) = spec.ports.iter().find(|p| limits::NODE_PORT_RANGE.contains(&p.published)) {
         return Err(RequestError::invalid_port(format!(
-            "port {} can't be published: {first}-{last} is reserved for traffic between nodes",
+            "port {} cannot be published: {first}-{last} is reserved for traffic between nodes",
             port.published
         )));
     }
@@ -48,7 +48,7 @@ pub fn assign_ports(
     };
     if let Some(port) = ports.iter().find(is_agent_port) {
         return Err(RequestError::invalid_port(format!(
-            "port {}/udp can't be published: the agents use it for cluster traffic",
+            "port {}/udp cannot be published: the agents use it for cluster traffic",
             port.published
         )));
     }

@@ -58,6 +58,6 @@ fn engine_outage_and_recovery_are_each_logged_once() {
     for event in [unreachable(), unreachable(), reachable(), reachable(), unreachable()] {
         node.handle(event);
     }
-    let warning = "the engine is unreachable: connection refused; its containers are left as they are";
+    let warning = "the engine is unreachable: connection refused; its containers are left unchanged";
     assert_eq!(node.warnings, [warning, "the engine is reachable again", warning]);
 }

@@ -58,7 +58,7 @@ fn unsupported_port_is_rejected_but_stored_spec_still_parses() {
     node.publish("m3ua", "2905/sctp/host").unwrap();
     node.publish("dns", "53/udp/ingress").unwrap();
     let error = node.publish("ours", "7373/udp/ingress").unwrap_err().to_string();
-    assert!(error.contains("port 7373/udp can't be published"), "{error}");
+    assert!(error.contains("port 7373/udp cannot be published"), "{error}");
     for (port, mode) in [(61_000, "ingress"), (64_999, "host")] {
         let error = node.publish("between", &format!("{port}/tcp/{mode}")).unwrap_err().to_string();
         assert!(error.contains(&format!("port {port}")) && error.contains("61000-64999"), "{error}");
@@ -137,8 +137,8 @@ fn blocked_port_is_logged_with_its_service() {
     assert_eq!(
         node.warnings,
         [
-            "port 7373 of service web can't be opened here: address in use",
-            "port 80 can't be opened here: address in use",
+            "port 7373 of service web cannot be opened on this node: address in use",
+            "port 80 cannot be opened on this node: address in use",
             "port 7373 of service web is open now",
         ]
     );

@@ -76,7 +76,7 @@ fn rejection_as_removed_does_not_acknowledge_write() {
     }
     let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
     assert!(
-        receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")),
+        receipt.pending().is_some_and(|w| w.message.starts_with("pending: stored on 1 of ")),
         "{:?}",
         receipt.warnings
     );

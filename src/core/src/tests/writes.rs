@@ -99,7 +99,7 @@ fn first_write_uses_measured_quorum_rtt() {
     node.advance(Duration::from_millis(10));
     let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
     assert!(
-        receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")),
+        receipt.pending().is_some_and(|w| w.message.starts_with("pending: stored on 1 of ")),
         "{:?}",
         receipt.warnings
     );

@@ -903,7 +903,7 @@ async function showLogs(service, section) {
     (line) =>
       `${new Date(line.at).toLocaleTimeString()} ${sourceName(line.task)}${line.stderr ? " (stderr)" : ""} | ${line.text}`,
   );
-  lines.push(...result.errors.map((error) => `(lines of ${sourceName(error.task)} are missing: ${error.reason})`));
+  lines.push(...result.errors.map((error) => `(logs from ${sourceName(error.task)} are incomplete: ${error.reason})`));
   if (!result.complete) lines.push("(a node timed out: some lines are missing)");
   target.replaceChildren(
     createElement(

@@ -133,7 +133,7 @@ pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
     );
     scrape.gauges(
         "mesh_port_blocked",
-        "1 while the port can't be opened on this node",
+        "1 while the port cannot be opened on this node",
         per_port(|port| u64::from(port.blocked.is_some())),
     );
 }

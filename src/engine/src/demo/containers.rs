@@ -178,7 +178,7 @@ impl ContainerStore {
         let mut listeners = store.bind_listeners(&process).await?;
         let Some(address) = listeners.first().and_then(|listener| listener.local_addr().ok()).map(|addr| addr.ip())
         else {
-            return Err(refused("the container got no address"));
+            return Err(refused("no address was assigned to the container"));
         };
         if matches!(process.image, Image::Bad | Image::Job) {
             // These images exit without listening.

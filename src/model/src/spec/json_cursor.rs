@@ -207,7 +207,7 @@ impl<'j> JsonCursor<'j> {
         let Some(Value::Number(number)) = self.value else { return self.optional_integer().map(|_| None) };
         match number.as_u64() {
             Some(n) if n <= max => Ok(Some(n)),
-            Some(n) => Err(self.error(format!("{n} is too many: expected at most {max}"))),
+            Some(n) => Err(self.error(format!("{n} is too large: expected at most {max}"))),
             None if number.as_i64().is_some() => Err(self.error(format!("{number} is negative: expected 0 or more"))),
             None => Err(self.error(format!("expected a whole number, found {number}"))),
         }

@@ -110,7 +110,7 @@ fn check_host_network_ports(endpoint: &JsonCursor<'_>, ports: &[PublishedPort]) 
     for (port, item) in ports.iter().zip(endpoint.field("Ports")?.items()?) {
         if port.mode == PublishMode::Ingress {
             return Err(item.field("PublishMode")?.error(
-                "a container on the host network can't be reached through the mesh: publish the port with mode=host, or use another network",
+                "a container on the host network cannot be reached through the mesh: publish the port with mode=host, or use another network",
             ));
         }
         if port.published != port.target {
@@ -175,7 +175,7 @@ fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
         }
     }
     if let [(first, _), (second, _), ..] = &given[..] {
-        return Err(field.error(format!("both {first} and {second}: expected one of them")));
+        return Err(field.error(format!("both {first} and {second} are set: expected only one")));
     }
     // MAX_REPLICAS fits in a u32.
     let count = |field: JsonCursor<'_>| -> Result<Option<u32>, SpecError> {
@@ -255,14 +255,14 @@ fn parse_generic_resources(field: &JsonCursor<'_>) -> Result<GenericResources, S
 fn nano_cpus(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
     match field.count(MAX_SIGNED)? {
         n if n == 0 || n >= MIN_NANO_CPUS => Ok(n),
-        n => Err(field.error(format!("{n} is too little: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"))),
+        n => Err(field.error(format!("{n} is too small: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"))),
     }
 }
 
 fn memory(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
     match field.count(MAX_SIGNED)? {
         n if n == 0 || n >= MIN_MEMORY_BYTES => Ok(n),
-        n => Err(field.error(format!("{n} is too little: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"))),
+        n => Err(field.error(format!("{n} is too small: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"))),
     }
 }
 
@@ -321,7 +321,7 @@ fn parse_rollback_config(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) ->
         warnings.push(
             field
                 .field("FailureAction")?
-                .warning(WarningCode::NoEffect, "a failing rollback is paused, not rolled back"),
+                .warning(WarningCode::NoEffect, "has no effect: a rollback that fails is always paused"),
         );
     }
     Ok(config)
@@ -343,7 +343,7 @@ fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result
         if mode == EndpointMode::DnsRr && port.mode == PublishMode::Ingress {
             return Err(item
                 .field("PublishMode")?
-                .error("a port in ingress mode can't be used with endpoint mode dnsrr"));
+                .error("a port in ingress mode cannot be used with endpoint mode dnsrr"));
         }
         if port.published != 0 && !taken.insert((port.protocol, port.published)) {
             let (number, protocol) = (port.published, port.protocol.as_str());
@@ -354,7 +354,7 @@ fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result
     if mode == EndpointMode::DnsRr {
         warnings.push(mode_field.warning(
             WarningCode::NoEffect,
-            "dnsrr changes nothing: a name always resolves to the addresses of its tasks on the same node",
+            "dnsrr has no effect: a service name always resolves to the addresses of its tasks on the same node",
         ));
     }
     Ok(out)

@@ -16,7 +16,7 @@ pub enum PlacementError {
     #[error("constraint {} has no operator: expected == or !=", quoted(.0))]
     MissingOperator(String),
     /// This constraint has no value.
-    #[error("constraint {}: nothing to compare with", quoted(.0))]
+    #[error("constraint {}: the value is missing", quoted(.0))]
     MissingValue(String),
     /// The value contains a character that is not allowed.
     #[error(
@@ -227,7 +227,7 @@ mod tests {
             ("", "has no operator"),
             ("node.role=worker", "has no operator"),
             ("node.labels.a>=3", "has no operator"),
-            ("node.role==", "nothing to compare with"),
+            ("node.role==", "the value is missing"),
             ("==x", "unknown node attribute \"\""),
             ("node.labels.==x", "unknown node attribute"),
             ("node.labels.a b==x", "unknown node attribute"),

@@ -81,7 +81,7 @@ pub enum PortOptionsError {
     },
     /// The PROXY protocol is combined with HTTP balancing.
     #[error(
-        "proxy-protocol can't be used with an HTTP port, because clients share its connections to replicas: use the X-Forwarded-For header instead"
+        "proxy-protocol cannot be used with an HTTP port, because clients share its connections to replicas: use the X-Forwarded-For header instead"
     )]
     ProxyProtocolWithHttp,
     /// The label's key does not end with a port number.
@@ -90,7 +90,7 @@ pub enum PortOptionsError {
     )]
     InvalidLabelKey,
     /// An option that requires TCP is set on another kind of port.
-    #[error("protocol and proxy-protocol are for TCP ports, and this one is not")]
+    #[error("protocol and proxy-protocol require a TCP port")]
     RequiresTcp,
 }
 

@@ -18,7 +18,7 @@ const MAX_NETWORKS: usize = 50;
 pub const HOST_NETWORK: &str = "host";
 /// Warning for an operator who creates a network or attaches a service to one.
 pub const LOCAL_NETWORKS_WARNING: &str =
-    "names resolve only between containers of one node for now: reach other nodes by a published port";
+    "names resolve only between containers on the same node: use a published port to reach other nodes";
 
 /// Parses the `Secrets` and `Configs` of a `ContainerSpec`. Each must have a different target path.
 pub(super) fn parse_file_refs(container: &JsonCursor<'_>) -> Result<Vec<FileRef>, SpecError> {
@@ -132,10 +132,10 @@ pub(super) fn parse_network_refs(
     if on_host {
         return match networks.first() {
             None => Ok(None),
-            Some(other) => {
-                Err(field
-                    .error(format!("a container on the host network can't be on {} as well", quoted(&other.target))))
-            }
+            Some(other) => Err(field.error(format!(
+                "a container on the host network cannot also be attached to {}",
+                quoted(&other.target)
+            ))),
         };
     }
     if !networks.is_empty() {

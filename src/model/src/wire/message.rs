@@ -240,7 +240,7 @@ pub fn traffic_category(bytes: &[u8]) -> &'static str {
     match bytes.get(2) {
         Some(0..=2 | 16 | 17) => "membership",
         Some(3..=6 | 10..=15 | 18 | 19) => "records",
-        Some(7 | 8) => "withdrawal",
+        Some(7 | 8) => "routing",
         Some(9 | 20 | 21) => "lease",
         _ => "other",
     }
@@ -379,8 +379,8 @@ mod tests {
             (Message::PushAck { versions: VersionVector::new() }, "records"),
             (Message::TombstonesCollected { positions: Vec::new() }, "records"),
             (Message::NextPageRequest { nonce: 1, scope: Scope::All, received: VersionVector::new() }, "records"),
-            (Message::RoutesAppliedRequest { author, seq: 1 }, "withdrawal"),
-            (Message::RoutesApplied { author, seq: 1 }, "withdrawal"),
+            (Message::RoutesAppliedRequest { author, seq: 1 }, "routing"),
+            (Message::RoutesApplied { author, seq: 1 }, "routing"),
             (Message::RequestPermits { number: 1, leadership_id: 0, requests: Vec::new() }, "lease"),
             (Message::GrantPermits { number: 1, leadership_id: 0, tasks: Vec::new() }, "lease"),
             (Message::Lease(LeaseMessage::Release { ballot: Term { round: 0, node: author } }), "lease"),

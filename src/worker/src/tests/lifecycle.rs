@@ -56,7 +56,7 @@ fn container_config_has_name_labels_and_expanded_templates() {
     assert_eq!(plan.name, format!("web.3.{id}"));
     assert_eq!(plan.env, ["SLOT=3@host7", "PLAIN=}} {", "DOCKER_RESOURCE_GPU=2"]);
     assert_eq!(plan.hostname.as_deref(), Some("web-3"));
-    assert_eq!(plan.labels[LABEL_TASK], id, "a spec can't forge the owner");
+    assert_eq!(plan.labels[LABEL_TASK], id, "a spec cannot forge the owner");
     assert_eq!(plan.labels["tier"], "front");
     assert_eq!(plan.labels["com.docker.swarm.task.name"], format!("web.3.{id}"));
     assert_eq!(plan.labels[LABEL_ATTEMPT], "0");

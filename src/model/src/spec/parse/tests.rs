@@ -195,7 +195,7 @@ fn job_parses_counts_and_restarts_only_on_failure() {
         (json!({"ReplicatedJob": {}, "GlobalJob": {}}), "both ReplicatedJob and GlobalJob"),
         (json!({"Replicated": {}, "ReplicatedJob": {}}), "both Replicated and ReplicatedJob"),
         (json!({"ReplicatedJob": {"TotalCompletions": -1}}), "is negative"),
-        (json!({"ReplicatedJob": {"MaxConcurrent": 1_000_000}}), "is too many"),
+        (json!({"ReplicatedJob": {"MaxConcurrent": 1_000_000}}), "is too large"),
     ] {
         let error = parse(&spec_with("Mode", bad)).unwrap_err();
         assert!(error.field.starts_with("Mode") && error.reason.contains(expected), "{error}");
@@ -260,14 +260,14 @@ fn invalid_value_error_names_its_field() {
         ("Labels", json!([]), "", "expected an object, found a list"),
         ("Labels", json!({"a.b": 1}), "[\"a.b\"]", "expected a string, found a number"),
         ("Mode", json!("replicated"), "", "expected an object, found a string"),
-        ("Mode", json!({"Replicated": {}, "Global": {}}), "", "expected one of them"),
+        ("Mode", json!({"Replicated": {}, "Global": {}}), "", "expected only one"),
         ("Mode.Global", json!(true), "", "expected an object, found a boolean"),
         ("Mode.Replicated.Replicas", json!(-1), "", "-1 is negative"),
-        ("Mode.Replicated.Replicas", json!(50_001), "", "50001 is too many: expected at most 50000"),
+        ("Mode.Replicated.Replicas", json!(50_001), "", "50001 is too large: expected at most 50000"),
         ("Mode.Replicated.Replicas", json!(1.5), "", "expected a whole number, found 1.5"),
         ("Mode.Replicated.Replicas", json!("2"), "", "expected a whole number, found a string"),
         ("UpdateConfig.Parallelism", json!(-1), "", "negative"),
-        ("UpdateConfig.Parallelism", json!(1u64 << 40), "", "too many"),
+        ("UpdateConfig.Parallelism", json!(1u64 << 40), "", "too large"),
         ("UpdateConfig.Delay", json!(-5), "", "-5 ns is negative"),
         ("UpdateConfig.Delay", json!("10s"), "", "expected nanoseconds as a number, found \"10s\""),
         ("UpdateConfig.Monitor", json!(-5), "", "negative"),
@@ -407,7 +407,10 @@ fn healthcheck_key_accepts_both_spellings() {
 fn rollback_failure_action_rollback_becomes_pause() {
     let text = spec_with("RollbackConfig.FailureAction", json!("rollback"));
     assert_eq!(parse(&text).unwrap().rollback.failure_action, FailureAction::Pause);
-    assert_eq!(warnings(&text), ["RollbackConfig.FailureAction: a failing rollback is paused, not rolled back"]);
+    assert_eq!(
+        warnings(&text),
+        ["RollbackConfig.FailureAction: has no effect: a rollback that fails is always paused"]
+    );
 }
 
 #[test]
@@ -540,10 +543,15 @@ fn host_network_excludes_other_networks_and_ingress_ports() {
     assert!(spec.task.container.host_network && spec.task.container.networks.is_empty());
     assert_eq!(spec.host_ports().count(), 1, "the scheduler needs the host port");
     for (networks, ports, field, expected) in [
-        (host(), port(80, "ingress"), "EndpointSpec.Ports[0].PublishMode", "can't be reached through the mesh"),
+        (host(), port(80, "ingress"), "EndpointSpec.Ports[0].PublishMode", "cannot be reached through the mesh"),
         (host(), port(8080, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 8080"),
         (host(), port(0, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 0"),
-        (json!([{"Target": "front"}, {"Target": "host"}]), json!([]), "TaskTemplate.Networks", "can't be on \"front\""),
+        (
+            json!([{"Target": "front"}, {"Target": "host"}]),
+            json!([]),
+            "TaskTemplate.Networks",
+            "cannot also be attached to \"front\"",
+        ),
     ] {
         let error = parse_with(networks, ports).unwrap_err();
         assert!(error.field == field && error.reason.contains(expected), "{error}");
