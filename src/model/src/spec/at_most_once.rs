@@ -9,6 +9,7 @@ use super::SpecError;
 use super::json_cursor::{JsonCursor, quoted};
 use super::{Order, ServiceSpec};
 use crate::limits::{MAX_STOP_AFTER_DISCONNECT, MIN_STOP_AFTER_DISCONNECT};
+use crate::units::Nanos;
 use std::time::Duration;
 
 /// Service label that sets how long a task may run without contact with the leader.
@@ -30,37 +31,15 @@ pub enum StopAfterDisconnectError {
     OutOfRange(String),
 }
 
-/// Parses a duration in whole hours, minutes and seconds, such as `30s`, `5m` or `1m30s`. Fails if
-/// it is malformed or outside the allowed range.
-///
-/// This is stricter than [`crate::units::Nanos`], which also accepts fractions and smaller units.
+/// Parses a duration such as `30s`, `5m` or `1m30s`, rounded down to whole seconds. Fails if it is
+/// malformed or outside the allowed range.
 pub fn parse_stop_after_disconnect(text: &str) -> Result<Duration, StopAfterDisconnectError> {
-    let invalid = || StopAfterDisconnectError::Malformed(text.to_owned());
-    let (mut secs, mut number, mut last_unit) = (0u64, None::<u64>, u64::MAX);
-    for c in text.chars() {
-        if let Some(digit) = c.to_digit(10) {
-            let shifted = number.unwrap_or(0).checked_mul(10).and_then(|n| n.checked_add(u64::from(digit)));
-            number = Some(shifted.ok_or_else(invalid)?);
-            continue;
-        }
-        let unit = match c {
-            'h' => 3_600,
-            'm' => 60,
-            's' => 1,
-            _ => return Err(invalid()),
-        };
-        let count = number.take().filter(|_| unit < last_unit).ok_or_else(invalid)?;
-        secs = count.checked_mul(unit).and_then(|added| secs.checked_add(added)).ok_or_else(invalid)?;
-        last_unit = unit;
-    }
-    if number.is_some() || last_unit == u64::MAX {
-        return Err(invalid());
-    }
-    let (min, max) = (MIN_STOP_AFTER_DISCONNECT.as_secs(), MAX_STOP_AFTER_DISCONNECT.as_secs());
-    if !(min..=max).contains(&secs) {
+    let Nanos(nanos) = text.parse().map_err(|_| StopAfterDisconnectError::Malformed(text.to_owned()))?;
+    let timeout = Duration::from_secs(Duration::from_nanos(nanos).as_secs());
+    if !(MIN_STOP_AFTER_DISCONNECT..=MAX_STOP_AFTER_DISCONNECT).contains(&timeout) {
         return Err(StopAfterDisconnectError::OutOfRange(text.to_owned()));
     }
-    Ok(Duration::from_secs(secs))
+    Ok(timeout)
 }
 
 /// Returns the label's value, if it is set. Fails if the spec also uses start-first, which would
@@ -85,10 +64,8 @@ mod tests {
     #[test]
     fn duration_parses_only_within_allowed_range() {
         let secs = |text: &str| parse_stop_after_disconnect(text).map(|d| d.as_secs());
-        assert_eq!([secs("10s"), secs("1m30s"), secs("1h")], [Ok(10), Ok(90), Ok(3_600)]);
-        for invalid in
-            ["", "30", "s", "30x", "5s1m", "1m1m", "-5s", "1.5m", "99999999999999999999s", "999999999999999999h"]
-        {
+        assert_eq!([secs("10s"), secs("1m30s"), secs("1.5m"), secs("1h")], [Ok(10), Ok(90), Ok(90), Ok(3_600)]);
+        for invalid in ["", "30", "s", "30x", "-5s", "99999999999999999999s", "999999999999999999h"] {
             assert!(secs(invalid).unwrap_err().to_string().contains("is not a duration"), "{invalid}");
         }
         for out_of_range in ["9s", "1h1s", "0s"] {

@@ -8,6 +8,7 @@
 
 use super::SpecError;
 use super::json_cursor::quoted;
+use crate::units::Bytes;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -88,7 +89,7 @@ pub enum HardwareError {
     Boolean(String),
     /// This text is not a size.
     #[error(
-        "{} is not a size: expected a whole number with an optional suffix b, k, m or g, for example 256m",
+        "{} is not a size: expected a number with an optional suffix b, k, m or g, for example 256m",
         quoted(.0)
     )]
     Size(String),
@@ -201,24 +202,14 @@ impl std::str::FromStr for BoolLabel {
     }
 }
 
-/// A size in a label. It is stricter than [`crate::units::Bytes`]: a whole number and at most one
-/// letter.
+/// A size in a label.
 struct ByteSize(u64);
 
 impl std::str::FromStr for ByteSize {
     type Err = HardwareError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let invalid = || HardwareError::Size(text.to_owned());
-        let (number, shift) = match text.to_ascii_lowercase().chars().last() {
-            Some('b') => (&text[..text.len() - 1], 0),
-            Some('k') => (&text[..text.len() - 1], 10),
-            Some('m') => (&text[..text.len() - 1], 20),
-            Some('g') => (&text[..text.len() - 1], 30),
-            _ => (text, 0),
-        };
-        let bytes = number.parse::<u64>().ok().and_then(|n| n.checked_mul(1 << shift));
-        bytes.filter(|bytes| i64::try_from(*bytes).is_ok()).map(Self).ok_or_else(invalid)
+        text.parse().map(|Bytes(bytes)| Self(bytes)).map_err(|_| HardwareError::Size(text.to_owned()))
     }
 }
 
