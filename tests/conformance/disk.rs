@@ -26,8 +26,8 @@ pub trait DiskDriver {
     fn persist_again(&mut self, id: PersistId, writes: Writes);
     /// Waits for the next result.
     fn next(&mut self) -> WriteResult;
-    /// Kills the process immediately, even during a write, and returns what the next generation
-    /// finds.
+    /// Kills the process immediately, even during a write, and returns the contents that the
+    /// next generation reads.
     fn crash(&mut self) -> Contents;
     /// Sets whether the disk is full. On a full disk, writes that need space fail.
     fn set_full(&mut self, full: bool);
@@ -69,8 +69,8 @@ pub fn crash_keeps_reported_writes_and_prefix_of_others(disk: &mut impl DiskDriv
     let contents = disk.crash();
     let stored = last_batch(&contents);
     assert!((40..=300).contains(&stored), "40 batches were reported as done, but {stored} are on disk");
-    let numbers: Vec<Vec<u8>> = contents.keys().filter(|k| k.starts_with(b"key")).cloned().collect();
-    assert!(numbers.into_iter().eq((1..=stored).map(key)), "batches are complete and have no gaps");
+    let keys: Vec<Vec<u8>> = contents.keys().filter(|k| k.starts_with(b"key")).cloned().collect();
+    assert!(keys.into_iter().eq((1..=stored).map(key)), "batches are complete and have no gaps");
 }
 
 /// Overwrites and deletions are durable.

@@ -112,8 +112,8 @@ pub fn health(state: &ContainerState) -> Option<Health> {
 }
 
 /// A driver whose engine is reachable, with helpers that run operations to completion.
-struct Harness<'a, S> {
-    driver: &'a mut S,
+struct Harness<'a, D> {
+    driver: &'a mut D,
     images: Images,
     op_count: u64,
     /// The latest container list.
@@ -122,8 +122,8 @@ struct Harness<'a, S> {
     list_count: u64,
 }
 
-impl<'a, S: EngineDriver> Harness<'a, S> {
-    fn new(driver: &'a mut S) -> Self {
+impl<'a, D: EngineDriver> Harness<'a, D> {
+    fn new(driver: &'a mut D) -> Self {
         let images = driver.images();
         let mut harness = Self { driver, images, op_count: 0, observed: Vec::new(), list_count: 0 };
         harness.expect_reachable();

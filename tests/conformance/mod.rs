@@ -12,12 +12,12 @@ pub mod engine;
 pub mod net;
 
 /// Generates one `#[test]` per scenario of a suite. Each test runs against every driver in
-/// `$subjects`, which may be an `Option` or any other iterable.
+/// `$drivers`, which may be an `Option` or any other iterable.
 macro_rules! conformance_tests {
-    (engine, $subjects:expr) => {
+    (engine, $drivers:expr) => {
         crate::conformance::conformance_tests!(
             crate::conformance::engine,
-            $subjects,
+            $drivers,
             container_lifecycle_operations_are_idempotent,
             missing_image_fails_with_engine_message,
             crash_is_reported_with_exit_code,
@@ -29,10 +29,10 @@ macro_rules! conformance_tests {
             outage_is_reported_once_and_driver_recovers,
         );
     };
-    (net, $subjects:expr) => {
+    (net, $drivers:expr) => {
         crate::conformance::conformance_tests!(
             crate::conformance::net,
-            $subjects,
+            $drivers,
             messages_arrive_intact_with_sender,
             burst_arrives_completely_without_duplicates,
             datagrams_arrive_unmodified,
@@ -41,12 +41,12 @@ macro_rules! conformance_tests {
             ban_blocks_messages,
         );
     };
-    ($suite:path, $subjects:expr, $($scenario:ident),* $(,)?) => {
+    ($suite:path, $drivers:expr, $($scenario:ident),* $(,)?) => {
         $(
             #[test]
             fn $scenario() {
                 use $suite as suite;
-                IntoIterator::into_iter($subjects).for_each(|mut subject| suite::$scenario(&mut subject));
+                IntoIterator::into_iter($drivers).for_each(|mut driver| suite::$scenario(&mut driver));
             }
         )*
     };

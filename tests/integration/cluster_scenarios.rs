@@ -61,8 +61,8 @@ impl TestCluster {
 
     async fn create(&self, image: &str, replicas: u32) -> ServiceId {
         let spec_json = self.spec(image, replicas, serde_json::Value::Null);
-        let accepted = self.request(0, Request::CreateService { spec_json, auth: None }).await.unwrap();
-        accepted.id.parse().unwrap()
+        let receipt = self.request(0, Request::CreateService { spec_json, auth: None }).await.unwrap();
+        receipt.id.parse().unwrap()
     }
 
     async fn update(&self, node: usize, id: ServiceId, image: &str, replicas: u32) -> WriteReceipt {
@@ -104,7 +104,7 @@ impl TestCluster {
                 .query()
                 .nodes()
                 .into_iter()
-                .find(|n| n.description.as_ref().is_some_and(|f| f.hostname == hostname))
+                .find(|n| n.description.as_ref().is_some_and(|d| d.hostname == hostname))
                 .unwrap()
                 .id;
             core.query()
@@ -120,7 +120,7 @@ impl TestCluster {
     async fn leader(&self) -> usize {
         let hostname = self
             .query(self.any_running_node(), |core| {
-                core.query().nodes().into_iter().find(|n| n.is_leader).and_then(|n| n.description).map(|f| f.hostname)
+                core.query().nodes().into_iter().find(|n| n.is_leader).and_then(|n| n.description).map(|d| d.hostname)
             })
             .await
             .expect("the cluster should have a leader");
@@ -435,8 +435,8 @@ async fn write_without_quorum_is_pending_and_applied_later() {
         .await;
     // The leader can still make and apply decisions until its lease expires.
     cluster.wait_until(0, "the cluster has no leader", |core| core.query().nodes().iter().all(|n| !n.is_leader)).await;
-    let accepted = cluster.update(0, id, "demo/greeter:2", 3).await;
-    assert!(accepted.pending().is_some_and(|w| w.message.contains("pending: stored on 1 of 3 nodes")), "{accepted:?}");
+    let receipt = cluster.update(0, id, "demo/greeter:2", 3).await;
+    assert!(receipt.pending().is_some_and(|w| w.message.contains("pending: stored on 1 of 3 nodes")), "{receipt:?}");
     cluster
         .wait_until(0, "the write is shown as pending", move |core| {
             core.query().service(id).is_some_and(|s| s.pending.is_some())
@@ -492,7 +492,7 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
             })
         })
         .await;
-    // The last permit request was sent at most a quarter of the 10 s before the disconnect.
+    // The permit lasts 10 s, and it was last requested at most 2.5 s before the disconnect.
     assert!(isolated_at.elapsed() > Duration::from_secs(5), "{:?}", isolated_at.elapsed());
     assert!(get(cluster.demo.configs[task_node].publish_on, cluster.port).await.is_err());
     for node in &others {

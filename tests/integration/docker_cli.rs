@@ -34,213 +34,208 @@ configs: {motd: {file: ./motd}}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stack_deploy_update_and_remove_leave_no_objects() {
-    let Some(tools) = start(3).await else { return };
-    tools.write_file("compose.yml", STACK);
-    tools.write_file("token", "hunter2");
-    tools.write_file("motd", "hello");
-    tools.run(0, "stack deploy --detach=false --resolve-image never -c compose.yml st").await;
+    let Some(cli) = start(3).await else { return };
+    cli.write_file("compose.yml", STACK);
+    cli.write_file("token", "hunter2");
+    cli.write_file("motd", "hello");
+    cli.run(0, "stack deploy --detach=false --resolve-image never -c compose.yml st").await;
 
     // Every task has its files, including tasks on nodes that received them by replication.
-    for task in tools.wait_for_running("st_web", 3).await {
-        let file = |target: &str| tools.demo.engine.file(task.task.id, target);
+    for task in cli.wait_for_running("st_web", 3).await {
+        let file = |target: &str| cli.demo.engine.file(task.task.id, target);
         assert_eq!(file("/run/secrets/token").as_deref(), Some(b"hunter2".as_slice()));
         assert_eq!(file("/etc/token").as_deref(), Some(b"hunter2".as_slice()));
         assert_eq!(file("/etc/motd").as_deref(), Some(b"hello".as_slice()));
     }
-    for task in tools.wait_for_running("st_worker", 3).await {
-        assert_eq!(
-            tools.demo.engine.file(task.task.id, "/run/secrets/token"),
-            None,
-            "the service references no secret"
-        );
+    for task in cli.wait_for_running("st_worker", 3).await {
+        assert_eq!(cli.demo.engine.file(task.task.id, "/run/secrets/token"), None, "the service references no secret");
     }
     // No node stores the secret in plain text or base64.
     for index in 0..3 {
-        let state = tools.demo.configs[index].data_dir.join("state.redb");
+        let state = cli.demo.configs[index].data_dir.join("state.redb");
         let bytes = std::fs::read(&state).unwrap_or_else(|error| panic!("{}: {error}", state.display()));
         let contains = |needle: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
         assert!(contains(b"st_token") && !contains(b"hunter2") && !contains(b"aHVudGVyMg"), "node {index}");
     }
 
-    let services = tools.wait_for_output(1, "stack services st", |text| text.contains("3/3")).await;
+    let services = cli.wait_for_output(1, "stack services st", |text| text.contains("3/3")).await;
     assert!(services.contains("st_web") && services.contains("st_worker"), "{services}");
-    assert!(tools.run(1, "stack ps st").await.contains("st_web.3"));
-    assert!(tools.run(1, "stack ls").await.contains("st"));
+    assert!(cli.run(1, "stack ps st").await.contains("st_web.3"));
+    assert!(cli.run(1, "stack ls").await.contains("st"));
     for (kind, name) in [("secret", "st_token"), ("config", "st_motd"), ("network", "st_front")] {
-        assert!(tools.run_failing(1, &format!("{kind} rm {name}")).await.contains("in use by"), "{kind}");
+        assert!(cli.run_failing(1, &format!("{kind} rm {name}")).await.contains("in use by"), "{kind}");
     }
 
     // Deploying the changed file through another node starts a rollout.
-    tools.write_file(
+    cli.write_file(
         "compose.yml",
         &STACK.replace("demo/greeter:1\n    networks: [front]\n", "demo/greeter:2\n    networks: [front]\n"),
     );
-    tools.run(2, "stack deploy --detach=false --resolve-image never -c compose.yml st").await;
-    assert_eq!(tools.running_images("st_web", 3).await, ["demo/greeter:2"; 3]);
-    tools.run(1, "service rollback st_web").await;
-    assert_eq!(tools.running_images("st_web", 3).await, ["demo/greeter:1"; 3]);
+    cli.run(2, "stack deploy --detach=false --resolve-image never -c compose.yml st").await;
+    assert_eq!(cli.running_images("st_web", 3).await, ["demo/greeter:2"; 3]);
+    cli.run(1, "service rollback st_web").await;
+    assert_eq!(cli.running_images("st_web", 3).await, ["demo/greeter:1"; 3]);
 
-    tools.run(0, "stack rm st").await;
+    cli.run(0, "stack rm st").await;
     for kind in ["service", "secret", "config", "network"] {
-        tools.wait_for_output(1, &format!("{kind} ls -q"), str::is_empty).await;
+        cli.wait_for_output(1, &format!("{kind} ls -q"), str::is_empty).await;
     }
     // The name of a removed secret can be reused with different content.
-    tools.write_file("token", "another");
-    tools.run(1, "secret create st_token token").await;
-    tools.demo.shutdown().await;
+    cli.write_file("token", "another");
+    cli.run(1, "secret create st_token token").await;
+    cli.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn job_completes_once_and_reruns_on_update() {
-    let Some(tools) = start(3).await else { return };
+    let Some(cli) = start(3).await else { return };
     // The CLI waits for completion, using the counts in the service and its tasks.
-    let output = tools
-        .run(0, "service create --mode replicated-job --replicas 5 --max-concurrent 2 --name five demo/job:1")
-        .await;
+    let output =
+        cli.run(0, "service create --mode replicated-job --replicas 5 --max-concurrent 2 --name five demo/job:1").await;
     assert!(output.contains("job complete"), "{output}");
-    let output = tools.run(1, "service create --mode global-job --name each demo/job:1").await;
+    let output = cli.run(1, "service create --mode global-job --name each demo/job:1").await;
     assert!(output.contains("job complete"), "{output}");
     let list_command = "service ls --format {{.Name}}|{{.Mode}}|{{.Replicas}}";
-    tools.wait_for_output(2, list_command, |text| text.contains("five|replicated job|0/2 (5/5 completed)")).await;
-    tools.wait_for_output(2, list_command, |text| text.contains("each|global job|0/0 (3/3 completed)")).await;
+    cli.wait_for_output(2, list_command, |text| text.contains("five|replicated job|0/2 (5/5 completed)")).await;
+    cli.wait_for_output(2, list_command, |text| text.contains("each|global job|0/0 (3/3 completed)")).await;
 
     let task_ids = async |service: &str| {
         let tasks =
-            tools.run(0, &format!("service ps --no-trunc --format {{{{.ID}}}}|{{{{.DesiredState}}}} {service}")).await;
+            cli.run(0, &format!("service ps --no-trunc --format {{{{.ID}}}}|{{{{.DesiredState}}}} {service}")).await;
         tasks.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
     };
     let first = task_ids("five").await;
     assert_eq!(first.len(), 5, "{first:?}");
     assert!(first.iter().all(|task| task.ends_with("|Complete")), "{first:?}");
     // An update runs the job again, unless the update changes nothing.
-    tools.run(2, "service update --label-rm nothing five").await;
+    cli.run(2, "service update --label-rm nothing five").await;
     assert_eq!(task_ids("five").await, first);
-    let output = tools.run(2, "service update --force five").await;
+    let output = cli.run(2, "service update --force five").await;
     assert!(output.contains("job complete"), "{output}");
     let second = task_ids("five").await;
     assert!(second.len() == 5 && second.is_disjoint(&first), "{first:?} {second:?}");
-    let output = tools.run(2, "service rollback five").await;
+    let output = cli.run(2, "service rollback five").await;
     assert!(output.contains("job complete"), "{output}");
-    tools.run(0, "service rm five each").await;
+    cli.run(0, "service rm five each").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_references_must_exist_and_block_removal() {
-    let Some(tools) = start(1).await else { return };
-    tools.write_file("x", "x");
-    let error = tools.run_failing(0, "service create --secret nothing demo/greeter:1").await;
+    let Some(cli) = start(1).await else { return };
+    cli.write_file("x", "x");
+    let error = cli.run_failing(0, "service create --secret nothing demo/greeter:1").await;
     assert!(error.contains("secret not found: nothing"), "{error}");
-    let error = tools.run_failing(0, "service create --network nothing demo/greeter:1").await;
+    let error = cli.run_failing(0, "service create --network nothing demo/greeter:1").await;
     assert!(error.contains("network nothing not found"), "{error}");
-    let bridge_error = tools.run_failing(0, "service create --network bridge demo/greeter:1").await;
+    let bridge_error = cli.run_failing(0, "service create --network bridge demo/greeter:1").await;
     assert!(bridge_error.contains("the host network is supported"), "{bridge_error}");
     // A secret is in use while a paused rollout can still roll back to it.
-    tools.run(0, "secret create x x").await;
-    tools.run(0, "service create -q --update-monitor 50ms --name web --secret x demo/greeter:1").await;
-    tools.run(0, "service update -d --secret-rm x --image demo/greeter:bad web").await;
-    assert!(tools.run_failing(0, "secret rm x").await.contains("in use by the following service: web"));
-    tools.run(0, "service rollback -q web").await;
-    tools.run(0, "service rm web").await;
-    tools.run(0, "secret rm x").await;
-    tools.demo.shutdown().await;
+    cli.run(0, "secret create x x").await;
+    cli.run(0, "service create -q --update-monitor 50ms --name web --secret x demo/greeter:1").await;
+    cli.run(0, "service update -d --secret-rm x --image demo/greeter:bad web").await;
+    assert!(cli.run_failing(0, "secret rm x").await.contains("in use by the following service: web"));
+    cli.run(0, "service rollback -q web").await;
+    cli.run(0, "service rm web").await;
+    cli.run(0, "secret rm x").await;
+    cli.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_auth_update_restarts_no_task() {
-    let Some(tools) = start(1).await else { return };
+    let Some(cli) = start(1).await else { return };
     let login = |password: &str| {
         let login = format!(r#"{{"auths": {{"https://index.docker.io/v1/": {{"auth": "{password}"}}}}}}"#);
-        tools.write_file("config.json", &login);
+        cli.write_file("config.json", &login);
     };
     login("YW5uOm9sZA==");
     let flags = "-q --update-monitor 50ms --with-registry-auth";
-    tools.run(0, &format!("service create {flags} --name web --label a=b --env A=1 demo/greeter:1")).await;
-    let before = tools.wait_for_running("web", 1).await[0].task.id;
+    cli.run(0, &format!("service create {flags} --name web --label a=b --env A=1 demo/greeter:1")).await;
+    let before = cli.wait_for_running("web", 1).await[0].task.id;
     let auth = |core: &Core| {
         let service = core.query().services().into_iter().find(|view| view.service.name == "web").unwrap().service.id;
         core.query().revisions(service).into_iter().map(|view| view.revision.registry_auth).collect::<Vec<_>>()
     };
-    let old = tools.query(0, auth).await;
+    let old = cli.query(0, auth).await;
     login("YW5uOm5ldw==");
-    tools.run(0, "service update -q --with-registry-auth web").await;
-    let new = tools.query(0, auth).await;
+    cli.run(0, "service update -q --with-registry-auth web").await;
+    let new = cli.query(0, auth).await;
     assert_eq!((old.len(), new.len()), (1, 1), "new credentials must not create a revision");
     assert!(old[0].is_some() && new[0].is_some() && old != new);
-    assert_eq!(tools.wait_for_running("web", 1).await[0].task.id, before);
-    tools.demo.shutdown().await;
+    assert_eq!(cli.wait_for_running("web", 1).await[0].task.id, before);
+    cli.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_logs_merge_all_nodes_and_skip_down_node() {
-    let Some(mut tools) = start(3).await else { return };
-    tools.run(0, "service create -q --mode global --name web --update-monitor 50ms demo/greeter:1").await;
+    let Some(mut cli) = start(3).await else { return };
+    cli.run(0, "service create -q --mode global --name web --update-monitor 50ms demo/greeter:1").await;
     for node in 0..3 {
-        let text = tools.run(node, "service logs web").await;
+        let text = cli.run(node, "service logs web").await;
         let listening = text.lines().filter(|line| line.contains("| greeter: listening on")).count();
         assert_eq!(listening, 3, "from node {node}: {text}");
     }
-    let timestamped = tools.run(1, "service logs --timestamps --raw web").await;
+    let timestamped = cli.run(1, "service logs --timestamps --raw web").await;
     let times: Vec<&str> = timestamped.lines().filter_map(|line| line.split(' ').next()).collect();
     assert!(times.len() == 3 && times.is_sorted(), "lines should be sorted by time: {timestamped}");
-    assert_eq!(tools.run(1, "service logs --tail 0 web").await, "");
+    assert_eq!(cli.run(1, "service logs --tail 0 web").await, "");
 
     // `--follow` shows the last lines of the old tasks and the first lines of the new ones.
-    let mut follower = RunningCommand::spawn(&mut tools.command(1, "service logs --follow web"));
+    let mut follower = RunningCommand::spawn(&mut cli.command(1, "service logs --follow web"));
     for _ in 0..3 {
         follower.wait_for_line("the start of a task", |line| line.contains("greeter: listening on")).await;
     }
-    tools.run(0, "service update -q --image demo/greeter:2 web").await;
+    cli.run(0, "service update -q --image demo/greeter:2 web").await;
     follower.wait_for_line("the exit of a task", |line| line.contains("greeter: exits with 0")).await;
     follower.wait_for_line("the start of a task", |line| line.contains("greeter: listening on")).await;
     drop(follower);
 
-    tools.demo.kill(2).await;
-    tools.wait_for_output(0, "node ls", |text| text.contains("Down")).await;
-    let Output { code, stdout, stderr } = tools.try_run(0, "service logs web").await;
+    cli.demo.kill(2).await;
+    cli.wait_for_output(0, "node ls", |text| text.contains("Down")).await;
+    let Output { code, stdout, stderr } = cli.try_run(0, "service logs web").await;
     assert_eq!(code, Some(0), "{stderr}");
     assert!(stdout.contains("@node1") && stdout.contains("@node2"), "{stdout}");
     assert!(stderr.contains("@node3") && stderr.contains("are missing: the node is down"), "{stderr}");
-    tools.demo.shutdown().await;
+    cli.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secret_and_config_templates_are_rendered_per_task() {
-    let Some(tools) = start(2).await else { return };
-    tools.write_file("token", "hush");
-    tools.write_file("url", r#"pg://{{secret "token"}}@db/{{.Service.Name}}{{.Task.Slot}}"#);
-    tools.write_file("app", r#"node {{.Node.Hostname}} level {{env "LEVEL"}}{{if eq .Task.Slot "1"}} first{{end}}"#);
-    tools.write_file("wrong", "{{.Task.Solt}}");
+    let Some(cli) = start(2).await else { return };
+    cli.write_file("token", "hush");
+    cli.write_file("url", r#"pg://{{secret "token"}}@db/{{.Service.Name}}{{.Task.Slot}}"#);
+    cli.write_file("app", r#"node {{.Node.Hostname}} level {{env "LEVEL"}}{{if eq .Task.Slot "1"}} first{{end}}"#);
+    cli.write_file("wrong", "{{.Task.Solt}}");
     let flags = "--template-driver golang";
-    tools.run(0, "secret create token token").await;
-    tools.run(0, &format!("secret create {flags} url url")).await;
-    tools.run(0, &format!("config create {flags} app app")).await;
-    let error = tools.run_failing(0, &format!("config create {flags} wrong wrong")).await;
+    cli.run(0, "secret create token token").await;
+    cli.run(0, &format!("secret create {flags} url url")).await;
+    cli.run(0, &format!("config create {flags} app app")).await;
+    let error = cli.run_failing(0, &format!("config create {flags} wrong wrong")).await;
     assert!(error.contains("unknown template") && error.contains(".Task.Slot"), "{error}");
-    let driver = tools.run(1, "config inspect --format {{.Spec.Templating.Name}} app").await;
+    let driver = cli.run(1, "config inspect --format {{.Spec.Templating.Name}} app").await;
     assert_eq!(driver, "golang\n");
     // The template cannot be rendered unless the service also references the `token` secret. The
     // task reports this error.
     let service = "--update-monitor 50ms --secret url --config source=app,target=/etc/app --env LEVEL=debug";
-    tools.run(0, &format!("service create -d --name bare {service} demo/greeter:1")).await;
-    let task_errors = tools
+    cli.run(0, &format!("service create -d --name bare {service} demo/greeter:1")).await;
+    let task_errors = cli
         .wait_for_output(1, "service ps --no-trunc --format {{.Error}} bare", |text| text.contains("template"))
         .await;
     assert!(task_errors.contains("the service has no secret with the target token"), "{task_errors}");
 
-    tools.run(0, &format!("service create -q --name web --replicas 2 --secret token {service} demo/greeter:1")).await;
+    cli.run(0, &format!("service create -q --name web --replicas 2 --secret token {service} demo/greeter:1")).await;
     let mut files = Vec::new();
-    for task in tools.wait_for_running("web", 2).await {
+    for task in cli.wait_for_running("web", 2).await {
         let file =
-            |target: &str| String::from_utf8(tools.demo.engine.file(task.task.id, target).unwrap_or_default()).unwrap();
+            |target: &str| String::from_utf8(cli.demo.engine.file(task.task.id, target).unwrap_or_default()).unwrap();
         files.push((file("/run/secrets/url"), file("/etc/app"), task.task.node.unwrap()));
     }
     files.sort();
-    let hostname = |n: usize| tools.demo.configs[n].hostname.clone();
+    let hostname = |n: usize| cli.demo.configs[n].hostname.clone();
     let urls: Vec<&str> = files.iter().map(|(url, _, _)| url.as_str()).collect();
     assert_eq!(urls, ["pg://hush@db/web1", "pg://hush@db/web2"]);
     assert!(files[0].1.ends_with("level debug first") && files[1].1.ends_with("level debug"), "{files:?}");
     for (_, app, _) in &files {
         assert!([0, 1].iter().any(|n| app.starts_with(&format!("node {} ", hostname(*n)))), "{app}");
     }
-    tools.demo.shutdown().await;
+    cli.demo.shutdown().await;
 }

@@ -91,13 +91,13 @@ async fn documented_examples_have_the_documented_result() {
     }
     let rows = documented_examples();
     assert!(rows.len() > 50, "failed to parse the table: found only {} rows", rows.len());
-    let tools = CliHarness::start("docker", 2).await;
-    tools.write_file("token", "content");
-    tools.write_file("bad-template", "{{.Service.Nmae}}");
-    tools.write_file("compose.yml", STACK);
+    let cli = CliHarness::start("docker", 2).await;
+    cli.write_file("token", "content");
+    cli.write_file("bad-template", "{{.Service.Nmae}}");
+    cli.write_file("compose.yml", STACK);
     let mut failures = Vec::new();
     for (args, should_succeed, expected_output) in rows {
-        let output = tools.try_run(0, args).await;
+        let output = cli.try_run(0, args).await;
         if output.success() != should_succeed || !output.text().contains(expected_output) {
             failures.push(format!(
                 "docker {args}: expected {}, {expected_output:?}; got {output:?}",
@@ -106,5 +106,5 @@ async fn documented_examples_have_the_documented_result() {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    tools.demo.shutdown().await;
+    cli.demo.shutdown().await;
 }

@@ -215,8 +215,8 @@ macro_rules! shared_suite {
     };
 }
 
-shared_suite!(demo_driven: super::demo);
-shared_suite!(docker_driven: super::docker);
+shared_suite!(demo_with_runner: super::demo);
+shared_suite!(docker_with_runner: super::docker);
 
 impl<E: Engine> EngineFixture<E> {
     async fn run(&self, op: EngineOp) -> Result<(), OpError> {
@@ -483,10 +483,10 @@ async fn demo_kill_crashes_only_the_given_task() {
 async fn demo_containers_outlive_their_agent() {
     let fixture = demo().unwrap();
     let plan = ContainerPlan { env: vec!["GREETING=Good morning".to_owned()], ..plan(&fixture.ok_image) };
-    let agent = fixture.engine.clone();
-    agent.execute(fixture.owner, EngineOp::Create(Box::new(plan.clone()))).await.unwrap();
-    agent.execute(fixture.owner, EngineOp::Start { name: plan.name.clone() }).await.unwrap();
-    drop(agent);
+    let agent_engine = fixture.engine.clone();
+    agent_engine.execute(fixture.owner, EngineOp::Create(Box::new(plan.clone()))).await.unwrap();
+    agent_engine.execute(fixture.owner, EngineOp::Start { name: plan.name.clone() }).await.unwrap();
+    drop(agent_engine);
     let response = greeting(fixture.find(&plan).await.unwrap().address.unwrap(), PORT).await;
     assert!(response.ends_with("Good morning from greeter 1 (task web.1 on node-1)\n"), "{response}");
 }

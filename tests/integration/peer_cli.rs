@@ -12,34 +12,34 @@ async fn start(nodes: usize) -> CliHarness {
 }
 
 /// Asserts that `peer` and `docker` print the same output, optionally with a `--format` value.
-async fn assert_matches_docker(tools: &CliHarness, args: &str, format: Option<&str>) {
+async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str>) {
     if !require_program("docker") {
         return;
     }
     let format_args: Vec<&str> = format.into_iter().flat_map(|format| ["--format", format]).collect();
-    let expected = docker(tools.dir.path()).socket(&tools.demo.socket(0)).words(args).args(&format_args).run().await;
-    let actual = tools.command(0, args).args(&format_args).run().await.expect_success();
+    let expected = docker(cli.dir.path()).socket(&cli.demo.socket(0)).words(args).args(&format_args).run().await;
+    let actual = cli.command(0, args).args(&format_args).run().await.expect_success();
     assert_eq!(actual, expected.stdout, "{args} {format_args:?}");
 }
 
 /// Returns the content of the file `target` in each running task of the service.
-async fn file_contents(tools: &CliHarness, service: &'static str, count: usize, target: &str) -> Vec<String> {
-    let tasks = tools.wait_for_running(service, count).await;
-    let read = |task: &TaskView| tools.demo.engine.file(task.task.id, target).unwrap_or_default();
+async fn file_contents(cli: &CliHarness, service: &'static str, count: usize, target: &str) -> Vec<String> {
+    let tasks = cli.wait_for_running(service, count).await;
+    let read = |task: &TaskView| cli.demo.engine.file(task.task.id, target).unwrap_or_default();
     tasks.iter().map(|task| String::from_utf8(read(task)).unwrap()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_and_configs_match_docker_output_and_support_update() {
-    let tools = start(2).await;
-    tools.write_file("token", "one");
-    tools.write_file("motd", "hello\n");
-    let id = tools.run(0, "secret create --label tier=front token token").await;
+    let cli = start(2).await;
+    cli.write_file("token", "one");
+    cli.write_file("motd", "hello\n");
+    let id = cli.run(0, "secret create --label tier=front token token").await;
     assert_eq!(id.trim().len(), 25, "{id}");
-    let duplicate_error = tools.run_failing(0, "secret create token token").await;
+    let duplicate_error = cli.run_failing(0, "secret create token token").await;
     let expected = "error: secret token already exists\nhint: to change its content: peer secret update token FILE\n";
     assert_eq!(duplicate_error, expected);
-    tools.run(1, "config create motd motd").await;
+    cli.run(1, "config create motd motd").await;
     for args in [
         "secret ls",
         "config ls",
@@ -49,7 +49,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         "secret ls --filter name=to -q",
         "config ls --format {{.Name}}",
     ] {
-        assert_matches_docker(&tools, args, None).await;
+        assert_matches_docker(&cli, args, None).await;
     }
     for (args, format) in [
         ("secret ls", r"table {{.ID}}\t{{.Name}}"),
@@ -66,27 +66,26 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
             r#"{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}{{.Spec.Labels}} {{index .Spec.Labels "no"}}"#,
         ),
     ] {
-        assert_matches_docker(&tools, args, Some(format)).await;
+        assert_matches_docker(&cli, args, Some(format)).await;
     }
-    assert!(tools.run_failing(0, "secret inspect nothing").await.contains("no such secret: nothing"));
+    assert!(cli.run_failing(0, "secret inspect nothing").await.contains("no such secret: nothing"));
 
     let flags = "-q --update-monitor 100ms --update-order start-first";
-    tools.run(0, &format!("service create {flags} --name web --replicas 2 --secret token --config source=motd,target=/etc/motd demo/greeter:1")).await;
-    tools
-        .run(1, &format!("service create {flags} --name api --secret source=token,target=/etc/key demo/greeter:1"))
+    cli.run(0, &format!("service create {flags} --name web --replicas 2 --secret token --config source=motd,target=/etc/motd demo/greeter:1")).await;
+    cli.run(1, &format!("service create {flags} --name api --secret source=token,target=/etc/key demo/greeter:1"))
         .await;
-    tools.run(0, &format!("service create {flags} --name other demo/greeter:1")).await;
-    let other_task = tools.wait_for_running("other", 1).await[0].task.id;
+    cli.run(0, &format!("service create {flags} --name other demo/greeter:1")).await;
+    let other_task = cli.wait_for_running("other", 1).await[0].task.id;
 
     // One command on any node updates both services before it returns. The third service is not
     // restarted.
-    tools.write_file("token", "two");
-    let output = tools.run(1, "secret update -q token token").await;
+    cli.write_file("token", "two");
+    let output = cli.run(1, "secret update -q token token").await;
     assert_eq!(output, "token.v2\n");
-    assert_eq!(file_contents(&tools, "web", 2, "/run/secrets/token").await, ["two", "two"]);
-    assert_eq!(file_contents(&tools, "api", 1, "/etc/key").await, ["two"]);
-    assert_eq!(tools.wait_for_running("other", 1).await[0].task.id, other_task);
-    let in_use_error = tools.run_failing(0, "secret rm token.v2").await;
+    assert_eq!(file_contents(&cli, "web", 2, "/run/secrets/token").await, ["two", "two"]);
+    assert_eq!(file_contents(&cli, "api", 1, "/etc/key").await, ["two"]);
+    assert_eq!(cli.wait_for_running("other", 1).await[0].task.id, other_task);
+    let in_use_error = cli.run_failing(0, "secret rm token.v2").await;
     assert!(
         in_use_error.contains("in use by the following services: ")
             && in_use_error.contains("api")
@@ -95,50 +94,50 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
     );
 
     // The name of any version identifies the secret. New versions inherit the labels.
-    tools.write_file("token", "three");
+    cli.write_file("token", "three");
     for _ in 0..2 {
         assert_eq!(
-            tools.run(0, "secret update -q token.v2 token").await,
+            cli.run(0, "secret update -q token.v2 token").await,
             "token.v3\n",
             "identical content should create no version"
         );
     }
-    assert_eq!(tools.run(0, "secret ls -q --filter label=tier=front").await.lines().count(), 3);
-    tools.run(0, "service rollback -q web").await;
+    assert_eq!(cli.run(0, "secret ls -q --filter label=tier=front").await.lines().count(), 3);
+    cli.run(0, "service rollback -q web").await;
     assert_eq!(
-        file_contents(&tools, "web", 2, "/run/secrets/token").await,
+        file_contents(&cli, "web", 2, "/run/secrets/token").await,
         ["two", "two"],
         "the older version should still exist"
     );
     // The update also applies to services that still use an older version.
-    tools.write_file("token", "four");
-    tools.run(0, "secret update -q token token").await;
-    assert_eq!(file_contents(&tools, "web", 2, "/run/secrets/token").await, ["four", "four"]);
-    assert_eq!(file_contents(&tools, "api", 1, "/etc/key").await, ["four"]);
+    cli.write_file("token", "four");
+    cli.run(0, "secret update -q token token").await;
+    assert_eq!(file_contents(&cli, "web", 2, "/run/secrets/token").await, ["four", "four"]);
+    assert_eq!(file_contents(&cli, "api", 1, "/etc/key").await, ["four"]);
 
-    tools.write_file("motd", "bye\n");
-    assert_eq!(tools.run(0, "config update -q motd motd").await, "motd.v2\n");
-    assert_eq!(file_contents(&tools, "web", 2, "/etc/motd").await, ["bye\n", "bye\n"]);
-    tools.write_file("empty", "");
-    assert!(tools.run_failing(0, "secret update token empty").await.contains("larger than 0"));
-    assert!(tools.run_failing(0, "secret update nothing token").await.contains("no such secret: nothing"));
+    cli.write_file("motd", "bye\n");
+    assert_eq!(cli.run(0, "config update -q motd motd").await, "motd.v2\n");
+    assert_eq!(file_contents(&cli, "web", 2, "/etc/motd").await, ["bye\n", "bye\n"]);
+    cli.write_file("empty", "");
+    assert!(cli.run_failing(0, "secret update token empty").await.contains("larger than 0"));
+    assert!(cli.run_failing(0, "secret update nothing token").await.contains("no such secret: nothing"));
 
-    tools.run(0, "service rm web api other").await;
-    tools.run(0, "secret rm token").await;
+    cli.run(0, "service rm web api other").await;
+    cli.run(0, "secret rm token").await;
     assert_eq!(
-        tools.run(0, "secret update -q token token").await,
+        cli.run(0, "secret update -q token token").await,
         "token.v4\n",
         "the newest version already has this content"
     );
-    tools.write_file("token", "five");
+    cli.write_file("token", "five");
     assert_eq!(
-        tools.run(0, "secret update -q token token").await,
+        cli.run(0, "secret update -q token token").await,
         "token.v5\n",
         "an update should work after the first version is removed"
     );
-    tools.run(0, "secret rm token.v2 token.v3 token.v4 token.v5").await;
-    tools.run(0, "config rm motd motd.v2").await;
-    tools.demo.shutdown().await;
+    cli.run(0, "secret rm token.v2 token.v3 token.v4 token.v5").await;
+    cli.run(0, "config rm motd motd.v2").await;
+    cli.demo.shutdown().await;
 }
 
 const NO_CHANGES: &str = "\
@@ -167,16 +166,16 @@ configs: {motd: {file: ./motd}}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stack_supports_deploy_diff_rollback_and_remove() {
-    let tools = start(2).await;
-    tools.write_file("compose.yml", STACK);
-    tools.write_file("token", "one");
-    tools.write_file("motd", "hello");
+    let cli = start(2).await;
+    cli.write_file("compose.yml", STACK);
+    cli.write_file("token", "one");
+    cli.write_file("motd", "hello");
     let deploy = "stack deploy --resolve-image never -c compose.yml st";
     assert_eq!(
-        tools.run(1, "stack diff -c compose.yml st").await,
+        cli.run(1, "stack diff -c compose.yml st").await,
         "+ network st_front\n+ network st_default\n+ secret st_token\n+ config st_motd\n+ service st_worker\n+ service st_web\n"
     );
-    let Output { code, stdout, stderr } = tools.try_run(0, deploy).await;
+    let Output { code, stdout, stderr } = cli.try_run(0, deploy).await;
     assert!(code == Some(0) && stderr.contains("services.worker.build: not supported"), "{stderr}");
     let network_warnings = stderr.matches("names resolve only between containers on the same node").count();
     assert_eq!(network_warnings, 1, "the warning should be printed once for all networks: {stderr}");
@@ -186,32 +185,32 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         "the dependency of web should be deployed first: {stdout}"
     );
     assert!(position("Creating service st_web") < position("st_web: converged"));
-    assert_eq!(file_contents(&tools, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
-    assert_eq!(file_contents(&tools, "st_web", 2, "/etc/motd").await, ["hello", "hello"]);
+    assert_eq!(file_contents(&cli, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
+    assert_eq!(file_contents(&cli, "st_web", 2, "/etc/motd").await, ["hello", "hello"]);
     for args in ["stack ls", "stack services st", "stack services -q st"] {
-        assert_matches_docker(&tools, args, None).await;
+        assert_matches_docker(&cli, args, None).await;
     }
-    assert!(tools.run(1, "stack ps st").await.contains("st_web.2"));
-    assert!(tools.run_failing(1, "stack ps other").await.contains("no such stack: other"));
+    assert!(cli.run(1, "stack ps st").await.contains("st_web.2"));
+    assert!(cli.run_failing(1, "stack ps other").await.contains("no such stack: other"));
 
     // Deploying the same file again replaces no task, and the diff is empty.
     let ids = |tasks: Vec<TaskView>| tasks.iter().map(|t| t.task.id).collect::<Vec<_>>();
-    let before = ids(tools.wait_for_running("st_web", 2).await);
-    let Output { code, stdout, stderr } = tools.try_run(1, "stack diff --exit-code -c compose.yml st").await;
+    let before = ids(cli.wait_for_running("st_web", 2).await);
+    let Output { code, stdout, stderr } = cli.try_run(1, "stack diff --exit-code -c compose.yml st").await;
     assert_eq!(
         (code, stdout.as_str(), stderr.as_str()),
         (Some(0), "", NO_CHANGES),
         "an empty diff should write only to stderr"
     );
-    let output = tools.run(1, deploy).await;
+    let output = cli.run(1, deploy).await;
     assert!(output.contains("Unchanged service st_web") && output.contains("Unchanged service st_worker"), "{output}");
-    assert_eq!(ids(tools.wait_for_running("st_web", 2).await), before);
+    assert_eq!(ids(cli.wait_for_running("st_web", 2).await), before);
 
     // A changed file and a changed secret cause one rollout, and one rollback reverts both.
-    let workers = ids(tools.wait_for_running("st_worker", 2).await);
-    tools.write_file("compose.yml", &STACK.replace(":-1}", ":-2}"));
-    tools.write_file("token", "two");
-    let Output { code, stdout: diff, .. } = tools.try_run(0, "stack diff --exit-code -c compose.yml st").await;
+    let workers = ids(cli.wait_for_running("st_worker", 2).await);
+    cli.write_file("compose.yml", &STACK.replace(":-1}", ":-2}"));
+    cli.write_file("token", "two");
+    let Output { code, stdout: diff, .. } = cli.try_run(0, "stack diff --exit-code -c compose.yml st").await;
     assert!(code != Some(0), "{diff}");
     assert!(
         diff.starts_with("~ secret st_token: content changed; replaces the tasks of st_web\n~ service st_web\n"),
@@ -221,57 +220,56 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         diff.contains("ContainerSpec.Image: \"demo/greeter:1\" -> \"demo/greeter:2\"") && !diff.contains("worker"),
         "{diff}"
     );
-    tools.run(1, deploy).await;
-    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:2"; 2]);
-    assert_eq!(file_contents(&tools, "st_web", 2, "/run/secrets/token").await, ["two", "two"]);
-    tools.run(0, "stack rollback st").await;
-    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
-    assert_eq!(file_contents(&tools, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
+    cli.run(1, deploy).await;
+    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:2"; 2]);
+    assert_eq!(file_contents(&cli, "st_web", 2, "/run/secrets/token").await, ["two", "two"]);
+    cli.run(0, "stack rollback st").await;
+    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    assert_eq!(file_contents(&cli, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
     assert_eq!(
-        ids(tools.wait_for_running("st_worker", 2).await),
+        ids(cli.wait_for_running("st_worker", 2).await),
         workers,
         "the rollback should skip the unchanged service"
     );
 
     // A failed deploy exits with an error and prints a hint.
-    tools.write_file("bad.yml", &STACK.replace("greeter:${TAG:-1}", "greeter:bad"));
-    let paused = tools.run_failing(0, "stack deploy --resolve-image never -c bad.yml st").await;
+    cli.write_file("bad.yml", &STACK.replace("greeter:${TAG:-1}", "greeter:bad"));
+    let paused = cli.run_failing(0, "stack deploy --resolve-image never -c bad.yml st").await;
     assert!(paused.contains("service update paused") && paused.contains("hint: see task errors"), "{paused}");
-    tools.run(1, "stack rollback -q st").await;
-    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    cli.run(1, "stack rollback -q st").await;
+    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
     // A second rollback does not return to the failed revision.
-    let Output { code, stdout, stderr } = tools.try_run(1, "stack rollback -q st").await;
+    let Output { code, stdout, stderr } = cli.try_run(1, "stack rollback -q st").await;
     assert_eq!((code, stdout.as_str()), (Some(0), ""));
     assert!(stderr.starts_with("service st_web was already rolled back: skipped; "), "{stderr}");
-    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
 
     // With `--rollback-on-failure`, the deploy rolls back only what it changed.
     let Output { code, stdout, stderr } =
-        tools.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c bad.yml st").await;
+        cli.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c bad.yml st").await;
     assert!(
         code != Some(0) && stderr.contains("error: service update paused") && stderr.contains(" (non-zero exit ("),
         "{stderr}"
     );
     assert!(stdout.contains("Updating service st_web\nRolling back service st_web\n"), "{stdout}");
-    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
-    tools
-        .write_file("typo.yml", &STACK.replace("deploy: {mode", "deploy: {placement: {constraints: [nonsense]}, mode"));
+    assert_eq!(cli.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
+    cli.write_file("typo.yml", &STACK.replace("deploy: {mode", "deploy: {placement: {constraints: [nonsense]}, mode"));
     let Output { code, stdout, .. } =
-        tools.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml st").await;
+        cli.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml st").await;
     assert!(
         code != Some(0) && !stdout.contains("Rolling back"),
         "a deploy that changed nothing should not roll back: {stdout}"
     );
     let Output { stderr, .. } =
-        tools.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml other").await;
+        cli.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml other").await;
     assert!(stderr.contains("the stack has no services") && stderr.contains("peer stack rm other"), "{stderr}");
-    let removal_output = tools.run(0, "stack rm other").await;
+    let removal_output = cli.run(0, "stack rm other").await;
     assert!(
         removal_output.contains("Removing secret") && removal_output.contains("Removing network other_front"),
         "{removal_output}"
     );
-    tools.write_file("unknown.yml", &STACK.replace("image:", "imagge: x\n    image:"));
-    let unknown_key_error = tools.run_failing(0, "stack deploy -c unknown.yml st").await;
+    cli.write_file("unknown.yml", &STACK.replace("image:", "imagge: x\n    image:"));
+    let unknown_key_error = cli.run_failing(0, "stack deploy -c unknown.yml st").await;
     for name in ["web", "worker"] {
         assert!(
             unknown_key_error.contains(&format!("error: services.{name}.imagge: unknown key; did you mean image?\n")),
@@ -280,8 +278,8 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     }
     // Errors from the server also refer to the keys of the Compose file.
     let bad = "deploy: {placement: {constraints: [nonsense]}, mode";
-    tools.write_file("refused.yml", &STACK.replace("deploy: {mode", bad));
-    let error = tools.run_failing(0, "stack deploy --resolve-image never -c refused.yml st").await;
+    cli.write_file("refused.yml", &STACK.replace("deploy: {mode", bad));
+    let error = cli.run_failing(0, "stack deploy --resolve-image never -c refused.yml st").await;
     assert!(error.contains("error: services.worker.deploy.placement.constraints[0]: "), "{error}");
 
     // A service that is no longer in the file is removed only with `--prune`.
@@ -291,83 +289,83 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         without_worker.split("  worker:").next().unwrap(),
         STACK.split("\nnetworks").nth(1).unwrap()
     );
-    tools.write_file("less.yml", &without_worker);
-    assert!(tools.run(0, "stack diff -c less.yml st").await.contains("- service st_worker"));
-    tools.run(0, "stack deploy -q --resolve-image never -c less.yml st").await;
-    assert_eq!(tools.wait_for_running("st_worker", 2).await.len(), 2);
-    tools.write_file(
+    cli.write_file("less.yml", &without_worker);
+    assert!(cli.run(0, "stack diff -c less.yml st").await.contains("- service st_worker"));
+    cli.run(0, "stack deploy -q --resolve-image never -c less.yml st").await;
+    assert_eq!(cli.wait_for_running("st_worker", 2).await.len(), 2);
+    cli.write_file(
         "typo.yml",
         &without_worker.replace("{replicas: 2, ", "{placement: {constraints: [nonsense]}, replicas: 2, "),
     );
-    tools.run_failing(0, "stack deploy -q --prune --rollback-on-failure --resolve-image never -c typo.yml st").await;
-    assert_eq!(tools.wait_for_running("st_worker", 2).await.len(), 2, "a failed deploy must not prune services");
-    let output = tools.run(0, "stack deploy -q --prune --resolve-image never -c less.yml st").await;
+    cli.run_failing(0, "stack deploy -q --prune --rollback-on-failure --resolve-image never -c typo.yml st").await;
+    assert_eq!(cli.wait_for_running("st_worker", 2).await.len(), 2, "a failed deploy must not prune services");
+    let output = cli.run(0, "stack deploy -q --prune --resolve-image never -c less.yml st").await;
     assert!(output.contains("Removing service st_worker"), "{output}");
-    tools.wait_for_running("st_worker", 0).await;
+    cli.wait_for_running("st_worker", 0).await;
 
-    tools.run(1, "stack rm st").await;
+    cli.run(1, "stack rm st").await;
     for kind in ["service", "secret", "config", "stack"] {
         let args = if kind == "stack" { "stack ls --format {{.Name}}".to_owned() } else { format!("{kind} ls -q") };
-        assert_eq!(tools.run(1, &args).await, "", "{kind}");
+        assert_eq!(cli.run(1, &args).await, "", "{kind}");
     }
-    tools.demo.shutdown().await;
+    cli.demo.shutdown().await;
 }
 
 /// After two failed updates in a row, a rollback from the second to the first cannot succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
-    let tools = start(2).await;
+    let cli = start(2).await;
     let flags = "--update-monitor 300ms --rollback-monitor 300ms --no-resolve-image";
-    tools.run(0, &format!("service create -q {flags} --name web --replicas 2 demo/greeter:1")).await;
+    cli.run(0, &format!("service create -q {flags} --name web --replicas 2 demo/greeter:1")).await;
     for image in ["bad", "none"] {
         let paused =
-            tools.run_failing(0, &format!("service update --no-resolve-image --image demo/greeter:{image} web")).await;
+            cli.run_failing(0, &format!("service update --no-resolve-image --image demo/greeter:{image} web")).await;
         assert!(paused.contains("service update paused") && paused.contains("rollback --to 1 web"), "{paused}");
         // The slot with the failed task runs the old version again.
-        tools.wait_for_running("web", 2).await;
+        cli.wait_for_running("web", 2).await;
     }
-    let failed = tools.run_failing(1, "service rollback --to 2 web").await;
+    let failed = cli.run_failing(1, "service rollback --to 2 web").await;
     assert!(
         failed.contains("service rollback paused") && failed.contains("peer service rollback --to 1 web"),
         "{failed}"
     );
-    let history = tools.run(1, "service history --format {{.Revision}}|{{.Changes}}|{{.Note}} web").await;
+    let history = cli.run(1, "service history --format {{.Revision}}|{{.Changes}}|{{.Note}} web").await;
     assert_eq!(
         history, "3|image|rolled back\n2|image|current, rollback paused\n1||still serving\n",
         "the history should show which revision still runs"
     );
-    let output = tools.run(1, "service rollback --to 1 web").await;
+    let output = cli.run(1, "service rollback --to 1 web").await;
     assert!(output.contains("2 out of 2 tasks") && output.contains("converged"), "{output}");
-    let history = tools.run(0, "service history --format {{.Revision}}|{{.Note}} web").await;
+    let history = cli.run(0, "service history --format {{.Revision}}|{{.Note}} web").await;
     assert_eq!(history, "3|\n2|rolled back\n1|current, restored by rollback\n");
-    tools.demo.shutdown().await;
+    cli.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_on_down_node_are_not_counted_and_show_reason() {
-    let mut tools = start(3).await;
-    tools.run(0, "service create -q --no-resolve-image --name web --replicas 6 demo/greeter:1").await;
-    let third_node = tools.query(2, |core| core.query().cluster().node).await;
-    let lost = tools.wait_for_running("web", 6).await.iter().filter(|t| t.task.node == Some(third_node)).count();
+    let mut cli = start(3).await;
+    cli.run(0, "service create -q --no-resolve-image --name web --replicas 6 demo/greeter:1").await;
+    let third_node = cli.query(2, |core| core.query().cluster().node).await;
+    let lost = cli.wait_for_running("web", 6).await.iter().filter(|t| t.task.node == Some(third_node)).count();
     assert!(lost > 0);
-    tools.demo.kill(2).await;
+    cli.demo.kill(2).await;
     let down_suffix = format!(", {lost} on nodes that are down");
     wait_until("the lost tasks are replaced", async || {
-        let status = tools.run(0, "status").await;
+        let status = cli.run(0, "status").await;
         // As soon as the node is reported as down, its tasks must not count as running.
         assert!(!status.contains("2 ready, 1 down") || status.contains(&down_suffix), "{status}");
         if status.contains(&down_suffix) && status.contains("6 running") { Ok(()) } else { Err(status) }
     })
     .await;
-    let tasks = tools.run(1, "service ps --format {{.Node}}|{{.DesiredState}}|{{.Error}} web").await;
+    let tasks = cli.run(1, "service ps --format {{.Node}}|{{.DesiredState}}|{{.Error}} web").await;
     let node3_tasks: Vec<&str> = tasks.lines().filter(|line| line.starts_with("node3|")).collect();
     assert_eq!(node3_tasks, vec!["node3|Shutdown|\"node node3 is down\""; lost], "{tasks}");
-    assert!(tools.run(1, "service ls --format {{.Replicas}}").await.contains("6/6"));
-    tools.demo.shutdown().await;
+    assert!(cli.run(1, "service ls --format {{.Replicas}}").await.contains("6/6"));
+    cli.demo.shutdown().await;
 }
 
 /// Returns the completions that bash offers for Tab at the end of `typed`.
-async fn completions(tools: &CliHarness, node: usize, typed: &str) -> Vec<String> {
+async fn completions(cli: &CliHarness, node: usize, typed: &str) -> Vec<String> {
     const COMPLETION_SCRIPT: &str = r#"
         source <(peer completions bash)
         read -ra COMP_WORDS <<<"$1"; [[ $1 != *" " ]] || COMP_WORDS+=("")
@@ -375,10 +373,10 @@ async fn completions(tools: &CliHarness, node: usize, typed: &str) -> Vec<String
         _clap_complete_peer peer "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"
         printf '%s\n' "${COMPREPLY[@]}""#;
     let binaries = std::path::Path::new(PEER).parent().unwrap().display();
-    let mut shell = command("bash", tools.dir.path());
+    let mut shell = command("bash", cli.dir.path());
     shell.args(["-c", COMPLETION_SCRIPT, "bash", typed]);
     shell.env("PATH", format!("{binaries}:{}", std::env::var("PATH").unwrap()));
-    shell.env("PEER_HOST", format!("unix://{}", tools.demo.socket(node).display()));
+    shell.env("PEER_HOST", format!("unix://{}", cli.demo.socket(node).display()));
     let output = shell.run().await;
     assert!(output.stderr.is_empty(), "{typed}: {}", output.stderr);
     output.stdout.lines().map(str::to_owned).collect()
@@ -386,11 +384,11 @@ async fn completions(tools: &CliHarness, node: usize, typed: &str) -> Vec<String
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shell_completion_offers_existing_names() {
-    let tools = start(2).await;
-    tools.write_file("token", "one");
-    tools.run(0, "secret create token token").await;
+    let cli = start(2).await;
+    cli.write_file("token", "one");
+    cli.run(0, "secret create token token").await;
     for name in ["web", "worker", "db"] {
-        tools.run(0, &format!("service create -q --name {name} --replicas 0 demo/greeter:1")).await;
+        cli.run(0, &format!("service create -q --name {name} --replicas 0 demo/greeter:1")).await;
     }
     for (typed, names) in [
         ("peer service update w", &["web", "worker"][..]),
@@ -408,10 +406,10 @@ async fn shell_completion_offers_existing_names() {
         ("peer service update --update-par", &["--update-parallelism"]),
         ("peer config inspect --p", &["--pretty"]),
     ] {
-        let actual = completions(&tools, 0, typed).await;
+        let actual = completions(&cli, 0, typed).await;
         assert_eq!(actual, names, "{typed}");
     }
-    let nodes = completions(&tools, 1, "peer node inspect ").await;
-    let listed = tools.run(0, "node ls --format {{.Hostname}}").await;
+    let nodes = completions(&cli, 1, "peer node inspect ").await;
+    let listed = cli.run(0, "node ls --format {{.Hostname}}").await;
     assert_eq!(nodes, listed.lines().collect::<Vec<_>>());
 }

@@ -134,11 +134,11 @@ fn with_completers(command: clap::Command, parent: &str, host: Option<&str>) -> 
     let (name, is_create) = (command.get_name().to_owned(), command.get_name() == "create");
     let command = command.mut_args(|arg| {
         let value_name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
-        let is_new = is_create && arg.is_positional();
+        let names_new_object = is_create && arg.is_positional();
         if value_name.starts_with("FILE") {
             return arg.value_hint(ValueHint::AnyPath);
         }
-        let Some(kind) = NameKind::for_arg(&arg, parent).filter(|_| !is_new) else {
+        let Some(kind) = NameKind::for_arg(&arg, parent).filter(|_| !names_new_object) else {
             let words: Vec<String> = value_name.split('|').filter(|word| is_literal(word)).map(str::to_owned).collect();
             let has_literals = !words.is_empty() && arg.get_possible_values().is_empty();
             let candidates = move || words.iter().map(CompletionCandidate::new).collect();

@@ -50,7 +50,7 @@ impl Console {
         }
     }
 
-    /// Fixes the time returned by [`Console::now`] to an RFC 3339 timestamp.
+    /// Sets the time that [`Console::now`] returns. `now` is an RFC 3339 timestamp.
     #[cfg(test)]
     pub fn set_now(&mut self, now: &str) {
         self.now = now.parse().ok();

@@ -173,7 +173,7 @@ fn registry_of_config_key(key: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeAgent, typed};
+    use crate::testing::{FakeAgent, from_json};
     use serde_json::Value;
 
     #[test]
@@ -199,7 +199,7 @@ mod tests {
     }
 
     fn spec(image: &str) -> ServiceSpec {
-        typed(json!({ "TaskTemplate": { "ContainerSpec": { "Image": image } } }))
+        from_json(json!({ "TaskTemplate": { "ContainerSpec": { "Image": image } } }))
     }
 
     #[tokio::test]

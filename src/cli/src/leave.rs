@@ -230,7 +230,8 @@ mod tests {
         assert_eq!(wait_for_exit(&agent.client()).await, AgentState::OnStandby);
     }
 
-    /// Regression test for a failure in `lab faults joins`.
+    /// Regression test: a node that has just joined lists only itself. `netsim lab faults joins`
+    /// found this case.
     #[tokio::test]
     async fn new_node_is_not_mistaken_for_last_node() {
         let mut request_count = 0;

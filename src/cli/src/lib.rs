@@ -159,7 +159,7 @@ fn run_client(command: Command, host: Option<&HostSpec>, command_tree: fn() -> c
 
 async fn run_client_command(command: Command, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
-        // These commands do not use the API. `run` handles them.
+        // These commands do not use the API. `run_client` handles them.
         Command::Completions(_) | Command::Man(_) => Ok(()),
         Command::Service(command) => service::run(command, client, console).await,
         Command::Node(command) => node::run(command, client, console).await,
@@ -178,7 +178,7 @@ async fn run_client_command(command: Command, client: &Client, console: &mut Con
     }
 }
 
-/// Returns the whole command tree: the local commands `L`, the client commands and the global flags.
+/// Returns the whole command tree: the local commands `L`, the client commands and global flags.
 pub fn command<L: Subcommand>() -> clap::Command {
     with_connection_flags(Cli::<L>::command())
 }
@@ -322,9 +322,9 @@ mod tests {
         ] {
             assert_eq!(parse_line(line).unwrap().1.as_deref(), Some("unix:///a"), "{line}");
         }
-        let (cli, host) = parse_line("peer -H unix:///a service create --host db:10.0.0.9 nginx").unwrap();
+        let (command, host) = parse_line("peer -H unix:///a service create --host db:10.0.0.9 nginx").unwrap();
         assert_eq!(host.as_deref(), Some("unix:///a"));
-        let Command::Service(service::ServiceCommand::Create(create)) = cli else { panic!("{cli:?}") };
+        let Command::Service(service::ServiceCommand::Create(create)) = command else { panic!("{command:?}") };
         assert_eq!(create.host, ["10.0.0.9 db"]);
     }
 

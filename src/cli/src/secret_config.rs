@@ -338,14 +338,14 @@ async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &
             errors.push(CliError::pending(name));
             continue;
         }
-        let wait = progress::WaitTarget {
+        let target = progress::WaitTarget {
             id,
             display_name: name,
             operation: Operation::Deploy,
             options: WaitOptions::new(args.quiet, None),
             poll_interval: progress::POLL_INTERVAL,
         };
-        errors.extend(progress::wait(&wait, client, console).await.err());
+        errors.extend(progress::wait(&target, client, console).await.err());
     }
     combine_errors(errors)
 }

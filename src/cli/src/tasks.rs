@@ -120,13 +120,13 @@ fn ports_cell(task: &Task) -> String {
 mod tests {
     use super::*;
     use crate::fixtures;
-    use crate::testing::typed;
+    use crate::testing::from_json;
     use serde_json::{Value, json};
 
     fn table(tasks: Value, no_trunc: bool, now: &str) -> String {
         let rich = json!({ "ID": "phi04jbeyuf5ltw9k0im2l1zm", "Spec": { "Name": "rich" } });
-        let services = [typed(fixtures::service_greeters()), typed(rich)];
-        let (tasks, nodes): (Vec<Task>, Vec<Node>) = (typed(tasks), typed(fixtures::nodes()));
+        let services = [from_json(fixtures::service_greeters()), from_json(rich)];
+        let (tasks, nodes): (Vec<Task>, Vec<Node>) = (from_json(tasks), from_json(fixtures::nodes()));
         let rows = rows(&tasks, &services, &nodes, no_trunc, now.parse().unwrap());
         crate::table::format_table(&HEADER, &rows.into_iter().map(|row| row.cells).collect::<Vec<_>>())
     }
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn long_errors_are_shortened_and_quoted() {
-        let task = |err: &str| typed(json!({ "Status": { "Err": err } }));
+        let task = |err: &str| from_json(json!({ "Status": { "Err": err } }));
         assert_eq!(error_cell(&task(""), false), "");
         assert_eq!(error_cell(&task("no suitable node"), false), "\"no suitable node\"");
         let long = "pull access denied for shop/web, repository does not exist or may require 'docker login'";

@@ -121,11 +121,6 @@ pub fn not_found(kind: ResourceKind, name: &str) -> (u16, Value) {
     )
 }
 
-/// Parses JSON as an API type.
-pub fn typed<T: serde::de::DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).unwrap()
-}
-
 const FRAMES: &str = "frames of docker's multiplexed stream";
 
 /// Returns a marker value that makes the fake agent respond with `bytes` as a multiplexed stream.
@@ -144,6 +139,7 @@ fn percent_decode(text: &str) -> String {
     percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
+/// An in-memory writer. All clones share the same bytes.
 #[derive(Clone, Default)]
 pub struct Buffer(Arc<Mutex<Vec<u8>>>);
 

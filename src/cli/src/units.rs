@@ -11,7 +11,7 @@ use std::time::Duration;
 #[error("expected a duration (10m), a time (2026-11-22T20:26:09Z) or a Unix timestamp")]
 pub struct InvalidTime;
 
-/// The value of a `--since` flag: a relative or an absolute time.
+/// The value of a `--since` or `--until` flag: a relative or an absolute time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Since {
     /// This many nanoseconds before now.

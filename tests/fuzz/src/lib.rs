@@ -88,14 +88,14 @@ impl Node {
         let (disk, now) = (boot.durable.clone(), MonoTime(1_000_000));
         let core = Core::boot(boot, clocks_at(now)).ok()?;
         let mut node = Self { core, disk, now, sent: Vec::new(), replies: Vec::new() };
-        node.drain();
+        node.apply_effects();
         Some(node)
     }
 
     /// Passes an event to the core and applies the resulting effects.
     pub fn feed(&mut self, event: Event) {
         self.core.handle(event, clocks_at(self.now));
-        self.drain();
+        self.apply_effects();
     }
 
     /// Submits an API request to the core.
@@ -118,7 +118,7 @@ impl Node {
         self.feed(Event::Wake);
     }
 
-    fn drain(&mut self) {
+    fn apply_effects(&mut self) {
         let mut persisted: Vec<PersistId> = Vec::new();
         loop {
             while let Some(effect) = self.core.poll_effect() {

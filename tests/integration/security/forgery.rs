@@ -77,10 +77,10 @@ impl Attacker {
             // The request may arrive before the announcement, so the outer loop retries.
             while let Ok(Some(event)) = timeout(Duration::from_millis(300), self.node.events.recv()).await {
                 let NetEvent::Message { bytes, .. } = event else { continue };
-                if let Ok(Message::Delta { nonce: 7, up_to: upto, has_more: false, .. }) =
+                if let Ok(Message::Delta { nonce: 7, up_to, has_more: false, .. }) =
                     codec::decode(&bytes, MAX_MESSAGE_BYTES)
                 {
-                    return upto;
+                    return up_to;
                 }
             }
         }
@@ -128,6 +128,7 @@ async fn create_running_service(node: &RunningAgent, replicas: u32) {
     .await;
 }
 
+/// Returns the id and status of one task that is assigned to `node`.
 async fn task_of(node: &RunningAgent) -> (TaskId, TaskStatus) {
     let id = node.id();
     node.query(move |core| {
@@ -251,9 +252,9 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     let version_vector = attacker.fetch_version_vector(&node2).await;
     let (log, last) = version_vector.into_iter().find(|(log, _)| log.author == id).expect("the node has a log");
     attacker.send(&node2, &Message::Push { records: vec![forged(log, last + 1)] });
-    let (base, upto) = (VersionVector::from([(log, last)]), VersionVector::from([(log, u32::MAX)]));
+    let (base, up_to) = (VersionVector::from([(log, last)]), VersionVector::from([(log, u32::MAX)]));
     let records = vec![forged(log, last + 1)];
-    attacker.send(&node2, &Message::Delta { nonce: 0, scope: Scope::All, base, records, up_to: upto, has_more: false });
+    attacker.send(&node2, &Message::Delta { nonce: 0, scope: Scope::All, base, records, up_to, has_more: false });
     attacker.push_and_wait(&node2, Vec::new()).await;
     assert_eq!(node2.query(move |core| core.query().node(id).unwrap().description).await, Some(description.clone()));
     // The forged record must not affect the sequence numbers of the node's own writes.
@@ -292,9 +293,8 @@ async fn forged_version_vector_has_no_effect_after_author_restarts() {
     let version_vector = attacker.fetch_version_vector(&node1).await;
     let (log, last) = version_vector.into_iter().find(|(log, _)| log.author == id).expect("the node has a log");
     for base in [last, u32::MAX, u32::MAX] {
-        let (base, upto) = (VersionVector::from([(log, base)]), VersionVector::from([(log, u32::MAX)]));
-        let claim =
-            Message::Delta { nonce: 0, scope: Scope::All, base, records: Vec::new(), up_to: upto, has_more: false };
+        let (base, up_to) = (VersionVector::from([(log, base)]), VersionVector::from([(log, u32::MAX)]));
+        let claim = Message::Delta { nonce: 0, scope: Scope::All, base, records: Vec::new(), up_to, has_more: false };
         attacker.send(&node1, &claim);
         attacker.push_and_wait(&node1, Vec::new()).await;
     }
@@ -317,9 +317,9 @@ async fn node_refutes_false_down_report() {
     let id = node2.id();
     let entry = node1.query(move |core| core.query().member_table().into_iter().find(|m| m.node == id).unwrap()).await;
     for increment in 0..20 {
-        let dead =
+        let down_entry =
             MemberEntry { state: MemberState::Down, incarnation: entry.incarnation + increment, ..entry.clone() };
-        attacker.send(&node1, &Message::Members { members: vec![dead], reply_requested: false });
+        attacker.send(&node1, &Message::Members { members: vec![down_entry], reply_requested: false });
     }
     attacker.push_and_wait(&node1, Vec::new()).await;
     node1

@@ -34,7 +34,7 @@ pub async fn start_with_config(config: AgentConfig) -> RunningAgent {
 /// Starts a two-node cluster. Returns when each node sees both nodes alive and a leader is elected.
 pub async fn start_pair(dir: &Path) -> (RunningAgent, RunningAgent) {
     let node1 = start(dir, 1, None).await;
-    let node2 = start(dir, 2, Some(node1.join_config().await)).await;
+    let node2 = start(dir, 2, Some(node1.join_target().await)).await;
     for agent in [&node1, &node2] {
         agent
             .wait_until("both nodes are alive and a leader is elected", |core| {
@@ -60,7 +60,7 @@ impl RunningAgent {
         Token::parse(&self.agent.token().await.unwrap()).unwrap()
     }
 
-    pub async fn join_config(&self) -> JoinTarget {
+    pub async fn join_target(&self) -> JoinTarget {
         JoinTarget { host: self.agent.addr.to_string(), token: self.agent.token().await.unwrap() }
     }
 

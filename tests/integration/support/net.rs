@@ -30,6 +30,7 @@ pub fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
+/// Creates the identity of the first node of a new cluster.
 pub fn founder() -> Arc<Identity> {
     Arc::new(Identity::new_cluster(wall()).unwrap())
 }
@@ -48,6 +49,7 @@ pub fn reject_all_joins() -> JoinService {
     Arc::new(|_| Box::pin(async { Err(JoinRejection::Other("joins are disabled in this test".to_owned())) }))
 }
 
+/// A node's transport, without a core.
 pub struct Node {
     pub net: Net,
     pub events: mpsc::Receiver<NetEvent>,
@@ -89,8 +91,8 @@ impl Node {
         let matching = async {
             loop {
                 let event = self.events.recv().await.expect("the transport is running");
-                if let Some(matching) = filter(event) {
-                    return matching;
+                if let Some(value) = filter(event) {
+                    return value;
                 }
             }
         };
@@ -116,6 +118,7 @@ impl Node {
         self.wait("a link to be lost", lost).await;
     }
 
+    /// Waits for a `Refused` event and returns its fields: `by`, `removed` and `reason`.
     pub async fn refused(&mut self) -> (NodeId, bool, String) {
         self.wait("a refusal", |event| match event {
             NetEvent::Refused { by, removed, reason } => Some((by, removed, reason)),
@@ -159,6 +162,7 @@ impl Drop for NodeRuntime {
     }
 }
 
+/// Starts a node on its own runtime. Drop both values to simulate a crash.
 pub fn start_killable(identity: &Arc<Identity>, listen: SocketAddr) -> (NodeRuntime, Node) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     // The previous runtime may take a moment to release the socket.
@@ -236,8 +240,9 @@ pub async fn send_uni(conn: &Connection, bytes: &[u8]) {
     stream.finish().unwrap();
 }
 
+/// Waits until the connection is closed and returns the reason.
 pub async fn closed(conn: &Connection) -> ConnectionError {
-    timeout(TIMEOUT, conn.closed()).await.expect("the connection to be closed")
+    timeout(TIMEOUT, conn.closed()).await.expect("timed out waiting for the connection to close")
 }
 
 #[derive(Debug)]

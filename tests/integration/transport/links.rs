@@ -150,7 +150,7 @@ async fn new_address_is_dialed_while_old_link_looks_alive() {
     assert_eq!(b.text_from(&a).await, "before");
     drop((runtime, b));
     let (_runtime, mut b) = start_killable(&identity, loopback());
-    wait_until("a found b", async || {
+    wait_until("node a connects to the new address of node b", async || {
         a.send(&b, "are you there", true);
         a.net.remote_addr(b.id()) == Some(b.addr)
     })
@@ -351,7 +351,7 @@ async fn expired_certificate_is_rejected_until_renewed() {
     a.send(&b, "hello", false);
     let (_, _, reason) = a.refused().await;
     assert!(reason.contains("not valid"), "{reason}");
-    let renewed = Arc::new(old.renewed(wall(), false).unwrap().expect("due"));
+    let renewed = Arc::new(old.renewed(wall(), false).unwrap().expect("the certificate is due for renewal"));
     a.net.replace_identity(renewed).unwrap();
     wait_until("the renewed certificate is accepted", async || {
         a.send(&b, "hello", false);

@@ -68,7 +68,7 @@ impl LocalCluster {
         self.docker.is_some() || !self.nodes.is_empty()
     }
 
-    /// Returns true if the demo uses Docker, where containers remain unless they are cleaned up.
+    /// Returns true if the demo uses Docker. Docker keeps the containers until they are removed.
     pub fn uses_docker(&self) -> bool {
         self.docker.is_some()
     }

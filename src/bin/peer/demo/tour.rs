@@ -26,6 +26,7 @@ pub struct Tour {
     host: String,
     client: Client,
     pace: Duration,
+    /// The working update and the broken update, in that order.
     images: [String; 2],
     /// Name of the last node, which the tour drains.
     last_node: String,
@@ -152,6 +153,7 @@ pub fn signal(pid: u32, signal: rustix::process::Signal) -> anyhow::Result<()> {
 /// Sends requests to the sample service in a loop, each over a new connection.
 struct LoadGenerator {
     stop_flag: Arc<AtomicBool>,
+    /// The number of requests sent and the number that failed, in that order.
     counts: Arc<[AtomicU64; 2]>,
     task: tokio::task::JoinHandle<()>,
 }

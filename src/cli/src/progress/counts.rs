@@ -1,5 +1,5 @@
-//! Counts of a service's up-to-date tasks. One task counts per slot, or per node for a global
-//! service.
+//! Counts of a service's up-to-date tasks. One task is counted per slot, or per node for a
+//! global service.
 
 use super::display::{OVERALL_LINE, ProgressDisplay};
 use crate::{task_error, units};
@@ -25,7 +25,7 @@ pub struct RolloutState {
 
 /// The progress of a service's tasks at one poll.
 pub struct TaskCounts<'a> {
-    /// The task that counts for each slot or node, with the id of its progress line.
+    /// The counted task of each slot or node, with the id of its progress line.
     lines: Vec<(String, &'a Task)>,
     /// Number of running tasks. For a job, the number of completed tasks.
     running: usize,
@@ -207,7 +207,7 @@ fn is_schedulable(node: &Node) -> bool {
         && !matches!(node.spec.availability, Availability::Drain | Availability::Pause)
 }
 
-/// Returns the ids of the tasks that count.
+/// Returns the ids of the counted tasks.
 #[cfg(test)]
 pub fn counted_task_ids<'a>(counts: &'a TaskCounts<'_>) -> Vec<&'a str> {
     counts.lines.iter().map(|(_, task)| task.id.as_str()).collect()

@@ -31,7 +31,7 @@ impl ProgressDisplay {
         Self { quiet, lines: Vec::new(), drawn: 0 }
     }
 
-    /// Adds an empty line if `id` is new, which fixes the line's position.
+    /// Adds an empty line if `id` is new. Lines are shown in the order in which they were added.
     pub fn reserve(&mut self, id: &str) {
         if !self.lines.iter().any(|line| line.id == id) {
             self.lines.push(Line { id: id.to_owned(), text: String::new(), bar: None, changed: false });

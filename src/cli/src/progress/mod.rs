@@ -4,7 +4,7 @@
 //! no task may fail. The wait fails if the update is paused or rolled back.
 //!
 //! The CLI polls the current state instead of subscribing to events, so an agent restart only costs
-//! a few polls. Keep our own progress lines within 80 columns, because the terminal cuts off longer
+//! a few polls. Keep the progress lines within 80 columns, because the terminal cuts off longer
 //! lines.
 
 mod counts;
@@ -87,14 +87,14 @@ pub enum Operation {
 /// Fails if the update is paused or rolled back, a job fails, the service is removed, the agent
 /// stays unreachable, the timeout expires or the user presses Ctrl-C. The cluster continues the
 /// operation regardless.
-pub async fn wait(wait: &WaitTarget<'_>, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut watcher = ServiceWatcher::new(wait, ProgressDisplay::new(wait.options.quiet), client);
+pub async fn wait(target: &WaitTarget<'_>, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut watcher = ServiceWatcher::new(target, ProgressDisplay::new(target.options.quiet), client);
     let interrupted = tokio::select! {
         result = watcher.run(console) => return result,
         _ = tokio::signal::ctrl_c() => CliError::interrupted(),
     };
     console.line("Operation continuing in background.")?;
-    console.line(&format!("Use `peer service ps {}` to check progress.", wait.display_name))?;
+    console.line(&format!("Use `peer service ps {}` to check progress.", target.display_name))?;
     Err(interrupted)
 }
 
@@ -415,8 +415,8 @@ impl<'a> ServiceWatcher<'a> {
     fn finish(&mut self, console: &mut Console) -> Result<(), CliError> {
         self.display.set("verify", &format!("Service {} converged", self.target.id), None);
         self.display.draw(console)?;
-        for port in &self.port_warnings {
-            console.warn(port);
+        for warning in &self.port_warnings {
+            console.warn(warning);
         }
         match &self.rollback_reason {
             None => Ok(()),

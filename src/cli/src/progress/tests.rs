@@ -1,7 +1,7 @@
 //! Progress tests against a fake agent that returns a scripted state for each poll.
 
 use super::*;
-use crate::testing::{FakeAgent, FakeRequest, console, typed};
+use crate::testing::{FakeAgent, FakeRequest, console, from_json};
 use serde_json::{Value, json};
 
 /// The agent's state at one poll: the update's state and message, and each task's state.
@@ -351,9 +351,9 @@ fn blocked_port_warning_names_node() {
         json!({ "Description": { "Hostname": name }, "Status": { "State": state },
         "PeerStatus": { "BlockedPorts": { "7373": "address in use", "9": "of another service" } } })
     };
-    let nodes = [typed(node("node1", "ready")), typed(node("node2", "down"))];
+    let nodes = [from_json(node("node1", "ready")), from_json(node("node2", "down"))];
     assert_eq!(
-        blocked_port_warnings(&typed(service), &nodes),
+        blocked_port_warnings(&from_json(service), &nodes),
         ["published port 7373 cannot be opened on node1: address in use"]
     );
 }
@@ -385,11 +385,11 @@ async fn wait_fails_when_service_is_removed() {
 
 #[test]
 fn counts_use_least_advanced_task_and_skip_down_nodes() {
-    let service = typed(json!({ "Spec": { "Mode": { "Replicated": { "Replicas": 2 } } } }));
+    let service = from_json(json!({ "Spec": { "Mode": { "Replicated": { "Replicas": 2 } } } }));
     let task = |id: &str, slot: u64, node: &str, desired: &str, state: &str| json!({ "ID": id, "Slot": slot, "NodeID": node, "DesiredState": desired, "Status": { "State": state } });
     let nodes: Vec<Node> =
-        typed(json!([{ "ID": "a", "Status": { "State": "ready" } }, { "ID": "b", "Status": { "State": "down" } }]));
-    let tasks: Vec<Task> = typed(json!([
+        from_json(json!([{ "ID": "a", "Status": { "State": "ready" } }, { "ID": "b", "Status": { "State": "down" } }]));
+    let tasks: Vec<Task> = from_json(json!([
         task("old", 1, "a", "running", "running"),
         task("new", 1, "a", "running", "starting"),
         task("lost", 2, "b", "running", "running"),
@@ -404,17 +404,17 @@ fn counts_use_least_advanced_task_and_skip_down_nodes() {
 /// Regression test: the wait for a global service never ended while one node was drained.
 #[test]
 fn global_service_counts_only_eligible_nodes() {
-    let service = typed(json!({ "Spec": { "Mode": { "Global": {} } } }));
+    let service = from_json(json!({ "Spec": { "Mode": { "Global": {} } } }));
     let task = |node: &str, desired: &str, state: &str| json!({ "ID": node, "NodeID": node, "DesiredState": desired, "Status": { "State": state } });
     let node = |id: &str, state: &str| json!({ "ID": id, "Status": { "State": state } });
-    let nodes: Vec<Node> = typed(json!([node("a", "ready"), node("b", "down"), node("c", "ready")]));
-    let tasks: Vec<Task> = typed(json!([
+    let nodes: Vec<Node> = from_json(json!([node("a", "ready"), node("b", "down"), node("c", "ready")]));
+    let tasks: Vec<Task> = from_json(json!([
         task("a", "running", "running"),
         task("b", "running", "running"),
         task("c", "shutdown", "shutdown")
     ]));
     assert!(TaskCounts::new(&service, &tasks, &nodes).converged());
-    let tasks: Vec<Task> = typed(json!([task("a", "running", "running"), task("c", "running", "starting")]));
+    let tasks: Vec<Task> = from_json(json!([task("a", "running", "running"), task("c", "running", "starting")]));
     assert!(!TaskCounts::new(&service, &tasks, &nodes).converged());
     assert!(!TaskCounts::new(&service, &[], &nodes).converged(), "no task has been created yet");
 }

@@ -165,7 +165,7 @@ fn ports_cell(service: &Service) -> String {
 mod tests {
     use super::*;
     use crate::fixtures;
-    use crate::testing::{FakeAgent, console, typed};
+    use crate::testing::{FakeAgent, console, from_json};
     use serde_json::{Value, json};
 
     async fn run_ls(services: Value, args: &[&str]) -> (String, String) {
@@ -220,7 +220,7 @@ mod tests {
     fn consecutive_ports_are_merged() {
         let ports = |list: &[(u64, u64)]| {
             let port = |(published, target): &(u64, u64)| json!({ "Protocol": "tcp", "PublishedPort": published, "TargetPort": target, "PublishMode": "ingress" });
-            ports_cell(&typed(json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } })))
+            ports_cell(&from_json(json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } })))
         };
         assert_eq!(ports(&[(80, 80), (81, 81)]), "*:80-81->80-81/tcp");
         assert_eq!(ports(&[(80, 80), (81, 80)]), "*:80-81->80/tcp");
@@ -233,6 +233,6 @@ mod tests {
                 { "Protocol": "tcp", "PublishedPort": 81, "TargetPort": 81, "PublishMode": "ingress" },
             ] },
         });
-        assert_eq!(ports_cell(&typed(http)), "*:80->80/tcp, *:81->81/tcp [protocol=http]");
+        assert_eq!(ports_cell(&from_json(http)), "*:80->80/tcp, *:81->81/tcp [protocol=http]");
     }
 }

@@ -57,7 +57,7 @@ fn constraints(spec: &ServiceSpec) -> &[String] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::typed;
+    use crate::testing::from_json;
     use serde_json::{Value, json};
 
     fn spec() -> Value {
@@ -71,7 +71,7 @@ mod tests {
         let mut new = spec();
         let (parent, key) = pointer.rsplit_once('/').unwrap();
         new.pointer_mut(parent).unwrap()[key] = value;
-        summarize(&typed(spec()), &typed(new))
+        summarize(&from_json(spec()), &from_json(new))
     }
 
     #[test]
@@ -108,6 +108,6 @@ mod tests {
         let mut both = spec();
         both.pointer_mut(container).unwrap()["Image"] = json!("web:2");
         both["Mode"]["Replicated"]["Replicas"] = json!(1);
-        assert_eq!(summarize(&typed(spec()), &typed(both)), "replicas 3->1, image");
+        assert_eq!(summarize(&from_json(spec()), &from_json(both)), "replicas 3->1, image");
     }
 }

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::fixtures;
-use crate::testing::{FakeAgent, console, error_response, not_found, typed};
+use crate::testing::{FakeAgent, console, error_response, from_json, not_found};
 use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, Warning, WarningCode, Warnings};
 use serde_json::{Value, json};
 
@@ -35,7 +35,7 @@ fn updated_spec(spec: Value, args: &[&str]) -> Result<Value, CliError> {
     let ServiceCommand::Update(update) = parse_service_command(&[&["update"], args, &["web"]].concat()) else {
         panic!()
     };
-    let mut spec = typed(spec);
+    let mut spec = from_json(spec);
     update.apply(&mut spec)?;
     Ok(json!(spec))
 }
@@ -138,8 +138,8 @@ fn boolean_flag_does_not_consume_image_argument() {
     else {
         panic!()
     };
-    let waiting = create.shared.options.wait_args;
-    assert_eq!((waiting.detach, waiting.quiet), (Some(true), Some(true)));
+    let wait_args = create.shared.options.wait_args;
+    assert_eq!((wait_args.detach, wait_args.quiet), (Some(true), Some(true)));
     let container = json!(create.to_spec().unwrap())["TaskTemplate"]["ContainerSpec"].clone();
     assert_eq!(
         (&container["Image"], &container["TTY"], container.get("ReadOnly")),
@@ -213,7 +213,8 @@ fn add_and_rm_flags_edit_single_list_entries() {
 fn cap_add_and_cap_drop_cancel_out() {
     let caps = |add: &[&str], drop: &[&str], line: &str| {
         let spec = json!({ "TaskTemplate": { "ContainerSpec": { "CapabilityAdd": add, "CapabilityDrop": drop } } });
-        let mut spec: ServiceSpec = typed(updated_spec(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap());
+        let mut spec: ServiceSpec =
+            from_json(updated_spec(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap());
         let container = spec.container_mut();
         let joined = |list: &Option<Vec<String>>| list.as_deref().unwrap_or_default().join(" ");
         (joined(&container.capability_add), joined(&container.capability_drop))
@@ -479,7 +480,7 @@ async fn update_adds_and_removes_references() {
         let ServiceCommand::Update(update) = parse_service_command(&[&["update"], args, &["web"]].concat()) else {
             panic!()
         };
-        let mut spec = typed(fixtures::create_rich());
+        let mut spec = from_json(fixtures::create_rich());
         update.references.apply(&mut spec, &agent.client()).await.unwrap();
         json!(spec)
     };

@@ -172,14 +172,14 @@ pub async fn deploy_service(
     old: Option<&Service>,
     objects: &ObjectVersions,
     stamp: &str,
-    files: &ComposeArgs,
+    compose: &ComposeArgs,
     client: &Client,
     console: &mut Console,
 ) -> Result<DeployedService, CliError> {
     let mut spec = spec_with_object_ids(service, objects);
     let auth =
-        if files.with_registry_auth { image::stored_auth(&image::with_default_tag(spec.image()))? } else { None };
-    pin_image(&mut spec, old, files.resolve_image, client, console).await;
+        if compose.with_registry_auth { image::stored_auth(&image::with_default_tag(spec.image()))? } else { None };
+    pin_image(&mut spec, old, compose.resolve_image, client, console).await;
     let outcome = |id: &str, pending: bool, changed: bool| DeployedService {
         id: id.to_owned(),
         name: service.name.clone(),
@@ -201,8 +201,8 @@ pub async fn deploy_service(
     let networks = diff::network_names(client).await?;
     let changed = !diff::changes(&old.spec, &spec, &networks).is_empty();
     // Deploying the same spec again retries a paused update.
-    let has_paused = old.update_state().is_some_and(UpdateState::is_paused);
-    if !changed && !has_paused && auth.is_none() {
+    let is_paused = old.update_state().is_some_and(UpdateState::is_paused);
+    if !changed && !is_paused && auth.is_none() {
         console.line(&format!("Unchanged service {}", service.name))?;
         return Ok(outcome(&old.id, false, false));
     }

@@ -23,8 +23,8 @@ pub async fn network_names(client: &Client) -> Result<BTreeMap<String, String>, 
 
 /// Runs `peer stack diff`.
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let stack = args.files.load(console)?;
-    let deployed = deployed_services(&args.files.stack, client).await?;
+    let stack = args.compose.load(console)?;
+    let deployed = deployed_services(&args.compose.stack, client).await?;
     let networks = network_names(client).await?;
     let mut out = String::new();
     for network in
@@ -35,8 +35,8 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
     for (kind, objects) in [(FileKind::Secret, &stack.secrets), (FileKind::Config, &stack.configs)] {
         for object in objects {
             if content_differs(kind, object, client, &mut out).await? {
-                let users = affected_services_note(kind, &object.name, &stack.services);
-                let _ = writeln!(out, "~ {} {}: content changed{users}", kind.noun(), object.name);
+                let note = affected_services_note(kind, &object.name, &stack.services);
+                let _ = writeln!(out, "~ {} {}: content changed{note}", kind.noun(), object.name);
             }
         }
     }
@@ -151,7 +151,7 @@ pub fn changes(old: &ServiceSpec, new: &ServiceSpec, networks: &BTreeMap<String,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::typed;
+    use crate::testing::from_json;
     use serde_json::json;
 
     #[test]
@@ -162,13 +162,13 @@ mod tests {
                 "ContainerSpec": { "Image": "x:1@sha256:0", "Env": ["A=1"], "TTY": false, "Mounts": null } } });
         let new = json!({ "Name": "a", "Mode": { "Global": {} },
             "TaskTemplate": { "Networks": [{ "Target": "st_front" }], "ContainerSpec": { "Image": "x:1", "Env": ["A=1"] } } });
-        let old: ServiceSpec = typed(old);
-        assert!(changes(&old, &ignore_digest(typed(new.clone()), &old), &networks).is_empty());
+        let old: ServiceSpec = from_json(old);
+        assert!(changes(&old, &ignore_digest(from_json(new.clone()), &old), &networks).is_empty());
         let mut changed = new.clone();
         changed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["A=2"]);
         changed["Mode"] = json!({ "Replicated": { "Replicas": 0 } });
         assert_eq!(
-            changes(&old, &ignore_digest(typed(changed), &old), &networks),
+            changes(&old, &ignore_digest(from_json(changed), &old), &networks),
             [
                 "Mode.Global: {} ->",
                 "Mode.Replicated.Replicas: -> 0",
@@ -184,7 +184,7 @@ mod tests {
         let mut explicit = implicit.clone();
         explicit["TaskTemplate"]["RestartPolicy"]["Delay"] = json!(0);
         explicit["Labels"] = json!({ "marked": "" });
-        let (implicit, explicit) = (typed(implicit), typed(explicit));
+        let (implicit, explicit) = (from_json(implicit), from_json(explicit));
         assert_eq!(
             changes(&implicit, &explicit, &no_networks),
             ["Labels.marked: -> \"\"", "TaskTemplate.RestartPolicy.Delay: -> 0"]

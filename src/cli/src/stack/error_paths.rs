@@ -203,14 +203,14 @@ mod tests {
             // JSON is valid YAML.
             std::fs::write(&file, json!({ "services": { "web": service } }).to_string()).unwrap();
             let files = [file.clone()];
-            let source = LoadOptions {
+            let options = LoadOptions {
                 files: &files,
                 stack: "st",
                 profiles: &[],
                 environment: Variables::new(),
                 env_files: &[],
             };
-            load(&source).unwrap_or_else(|error| panic!("{key}: {error}"));
+            load(&options).unwrap_or_else(|error| panic!("{key}: {error}"));
             let shadowed_by = COMPOSE_KEYS[..n]
                 .iter()
                 .find(|(prefix, _)| path.strip_prefix(prefix).is_some_and(|r| r.starts_with('.')));

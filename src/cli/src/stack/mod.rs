@@ -109,7 +109,7 @@ enum ResolveImage {
 #[derive(Debug, Args)]
 pub struct DeployArgs {
     #[command(flatten)]
-    files: ComposeArgs,
+    compose: ComposeArgs,
     /// Remove services that are no longer in the Compose files
     #[arg(long)]
     prune: bool,
@@ -131,7 +131,7 @@ pub struct DeployArgs {
 #[derive(Debug, Args)]
 pub struct DiffArgs {
     #[command(flatten)]
-    files: ComposeArgs,
+    compose: ComposeArgs,
     /// Exit with 1 if anything differs
     #[arg(long)]
     exit_code: bool,
@@ -179,7 +179,7 @@ pub struct RollbackArgs {
 }
 
 impl DeployArgs {
-    fn limits(&self) -> WaitOptions {
+    fn wait_options(&self) -> WaitOptions {
         WaitOptions::new(self.quiet, self.timeout)
     }
 }
@@ -276,32 +276,32 @@ async fn deployed_services(stack: &str, client: &Client) -> Result<BTreeMap<Stri
 }
 
 async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let stack = args.files.load(console)?;
+    let stack = args.compose.load(console)?;
     // The timestamp identifies this deploy. The client's clock is sufficient for that.
     let now = console.now();
-    let limits = args.limits();
-    let failure = match apply_stack(args, &stack, now, limits, client, console).await {
+    let wait_options = args.wait_options();
+    let failure = match apply_stack(args, &stack, now, wait_options, client, console).await {
         Err(error) if args.rollback_on_failure && !error.is_interrupt() => error,
         result => return result,
     };
     console.note(&format!("the deploy failed: {}", failure.message()));
     // The rollback gets a new deadline, because the deploy's may have expired.
-    let limits = args.limits();
-    let rollback_result = match deployed_services(&args.files.stack, client).await {
+    let wait_options = args.wait_options();
+    let rollback_result = match deployed_services(&args.compose.stack, client).await {
         Ok(services) if services.is_empty() => {
             let hint = format!(
                 "the stack has no services; remove its other resources with: peer stack rm {}",
-                args.files.stack
+                args.compose.stack
             );
             return Err(failure.hint(hint));
         }
-        Ok(services) => rollback::revert_deploy(&services, Some(now), Some(limits), client, console).await,
+        Ok(services) => rollback::revert_deploy(&services, Some(now), Some(wait_options), client, console).await,
         Err(error) => Err(error),
     };
     match rollback_result {
         Ok(()) => Err(failure.hint(format!(
             "the changes were rolled back; see what failed with: peer stack ps --no-trunc {}",
-            args.files.stack
+            args.compose.stack
         ))),
         Err(error) => combine_errors(vec![failure, error]),
     }
@@ -311,11 +311,11 @@ async fn apply_stack(
     args: &DeployArgs,
     stack: &Stack,
     now: jiff::Timestamp,
-    limits: WaitOptions,
+    wait_options: WaitOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let old_services = deployed_services(&args.files.stack, client).await?;
+    let old_services = deployed_services(&args.compose.stack, client).await?;
     let objects = apply::ensure_resources(stack, client, console).await?;
     // Prune last, so that a failed deploy does not remove any service. The exception is a service
     // whose published port is needed by another service: it is removed first.
@@ -328,19 +328,19 @@ async fn apply_stack(
     prune(&prune_first, client, console).await?;
     let stamp = now.to_string();
     let mut deployed: Vec<apply::DeployedService> = Vec::new();
-    let mut converged = 0;
+    let mut converged_count = 0;
     for service in deploy_order(&stack.services, &old_services) {
         let has_unconverged_dependency =
-            deployed[converged..].iter().any(|previous| service.depends_on.contains(&previous.short_name));
+            deployed[converged_count..].iter().any(|previous| service.depends_on.contains(&previous.short_name));
         if has_unconverged_dependency && !args.detach {
-            wait(&deployed[converged..], Operation::Deploy, limits, client, console).await?;
-            converged = deployed.len();
+            wait(&deployed[converged_count..], Operation::Deploy, wait_options, client, console).await?;
+            converged_count = deployed.len();
         }
         let old = old_services.get(&service.name);
-        deployed.push(apply::deploy_service(service, old, &objects, &stamp, &args.files, client, console).await?);
+        deployed.push(apply::deploy_service(service, old, &objects, &stamp, &args.compose, client, console).await?);
     }
     if !args.detach {
-        wait(&deployed[converged..], Operation::Deploy, limits, client, console).await?;
+        wait(&deployed[converged_count..], Operation::Deploy, wait_options, client, console).await?;
     }
     prune(&prune_last, client, console).await
 }
@@ -392,24 +392,24 @@ fn published_ports(spec: &ServiceSpec) -> Vec<(&str, u16)> {
 async fn wait(
     services: &[apply::DeployedService],
     operation: Operation,
-    limits: WaitOptions,
+    wait_options: WaitOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
     let committed = services.iter().filter(|service| !service.pending);
-    let waits: Vec<WaitTarget<'_>> = committed
+    let targets: Vec<WaitTarget<'_>> = committed
         .map(|service| {
             let operation = if service.changed { operation } else { Operation::Unchanged };
             WaitTarget {
                 id: &service.id,
                 display_name: &service.name,
                 operation,
-                options: limits,
+                options: wait_options,
                 poll_interval: progress::POLL_INTERVAL,
             }
         })
         .collect();
-    let wait_error = progress::wait_all(&waits, client, console).await.err();
+    let wait_error = progress::wait_all(&targets, client, console).await.err();
     let pending = services.iter().filter(|service| service.pending).map(|service| CliError::pending(&service.name));
     combine_errors(wait_error.into_iter().chain(pending).collect())
 }
@@ -497,7 +497,7 @@ async fn ids_and_names(kind: &ResourceKind, stack: &str, client: &Client) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{console, typed};
+    use crate::testing::{console, from_json};
     use serde_json::json;
 
     #[test]
@@ -545,7 +545,7 @@ mod tests {
     }
 
     fn ports(published: u16) -> ServiceSpec {
-        typed(
+        from_json(
             json!({ "EndpointSpec": { "Ports": [{ "Protocol": "tcp", "TargetPort": 5000, "PublishedPort": published }] } }),
         )
     }

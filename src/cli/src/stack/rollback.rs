@@ -50,8 +50,8 @@ pub async fn roll_back(args: &RollbackArgs, client: &Client, console: &mut Conso
         return Err(no_such_stack(&args.stack));
     }
     let latest = services.values().flat_map(deploy_stamps).max().flatten();
-    let limits = WaitOptions::new(args.quiet, args.timeout);
-    revert_deploy(&services, latest, (!args.detach).then_some(limits), client, console).await
+    let wait_options = WaitOptions::new(args.quiet, args.timeout);
+    revert_deploy(&services, latest, (!args.detach).then_some(wait_options), client, console).await
 }
 
 /// Rolls back the services that `deploy` changed, and no others. Waits for them to converge if
@@ -99,8 +99,8 @@ pub async fn revert_deploy(
             Err(error) => errors.push(CliError::from(error)),
         }
     }
-    if let Some(limits) = wait {
-        errors.extend(super::wait(&reverted, Operation::Rollback, limits, client, console).await.err());
+    if let Some(wait_options) = wait {
+        errors.extend(super::wait(&reverted, Operation::Rollback, wait_options, client, console).await.err());
     }
     combine_errors(errors)
 }
@@ -108,7 +108,7 @@ pub async fn revert_deploy(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::typed;
+    use crate::testing::from_json;
     use serde_json::json;
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         let (first, latest) = ("2026-11-26T20:00:00.12Z", "2026-11-26T20:00:00.5Z");
         let case = |current: Option<&str>, previous: Option<&str>, state: &str, deploy: Option<&str>| {
             let service = json!({ "Spec": spec_with_stamp(current), "PreviousSpec": spec_with_stamp(previous), "UpdateStatus": { "State": state } });
-            deploy_state(&typed(service), deploy.map(|deploy| deploy.parse().unwrap()))
+            deploy_state(&from_json(service), deploy.map(|deploy| deploy.parse().unwrap()))
         };
         assert_eq!(case(Some(latest), Some(first), "completed", Some(latest)), DeployState::AsDeployed);
         assert_eq!(

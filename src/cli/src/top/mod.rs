@@ -106,21 +106,21 @@ async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut view
     let mut state = draw::UiState::default();
     let mut next_draw = Instant::now();
     loop {
-        let due = Instant::now() >= next_draw;
-        if due {
+        let is_draw_due = Instant::now() >= next_draw;
+        if is_draw_due {
             screen.draw(&view, &mut state, console.now())?;
             next_draw = Instant::now() + DRAW_INTERVAL;
         }
         tokio::select! {
-            () = sleep_until(next_draw), if !due => {}
+            () = sleep_until(next_draw), if !is_draw_due => {}
             _ = sigterm.recv() => return Ok(()),
             _ = sighup.recv() => return Ok(()),
             _ = sigint.recv() => return Ok(()),
-            key = screen.next_input() => match key {
+            input = screen.next_input() => match input {
                 Some(Input::Quit) | None => return Ok(()),
                 Some(Input::Resized) => next_draw = Instant::now(),
-                Some(Input::Pressed(key)) => {
-                    state.apply(key);
+                Some(Input::Pressed(action)) => {
+                    state.apply(action);
                     next_draw = Instant::now();
                 }
             },

@@ -113,14 +113,14 @@ impl ClusterView {
     pub fn push_event(&mut self, event: Event) {
         // A reopened stream can repeat events. Timestamps increase, so they identify the
         // duplicates.
-        if self.events.front().is_some_and(|last| last.time_nano >= event.time_nano) {
+        if self.events.front().is_some_and(|newest| newest.time_nano >= event.time_nano) {
             return;
         }
         self.events.truncate(MAX_EVENTS - 1);
         self.events.push_front(event);
     }
 
-    /// Takes over the events of the previous view.
+    /// Moves the events of the previous view into this one.
     pub fn take_events_from(&mut self, previous: ClusterView) {
         self.events = previous.events;
     }

@@ -28,7 +28,7 @@ pub enum Input {
 pub struct Screen {
     /// `None` after the terminal has been restored.
     terminal: Option<DefaultTerminal>,
-    keys: mpsc::Receiver<Input>,
+    inputs: mpsc::Receiver<Input>,
     colours: bool,
 }
 
@@ -37,14 +37,14 @@ impl Screen {
     pub fn enter() -> Result<Self, CliError> {
         // This also installs a panic hook that restores the terminal before the panic is printed.
         let terminal = ratatui::try_init().map_err(draw_error)?;
-        let (sender, keys) = mpsc::channel(16);
-        std::thread::spawn(move || read_keys(&sender));
-        Ok(Self { terminal: Some(terminal), keys, colours: colours_enabled() })
+        let (sender, inputs) = mpsc::channel(16);
+        std::thread::spawn(move || read_inputs(&sender));
+        Ok(Self { terminal: Some(terminal), inputs, colours: colours_enabled() })
     }
 
     /// Waits for the next input. Returns `None` if the terminal was closed.
     pub async fn next_input(&mut self) -> Option<Input> {
-        self.keys.recv().await
+        self.inputs.recv().await
     }
 
     /// Draws one frame. Does nothing after [`Screen::restore`].
@@ -76,10 +76,10 @@ fn draw_error(error: std::io::Error) -> CliError {
     CliError::new(format!("cannot draw on the terminal: {error}"))
 }
 
-fn read_keys(keys: &mpsc::Sender<Input>) {
-    while !keys.is_closed() {
+fn read_inputs(inputs: &mpsc::Sender<Input>) {
+    while !inputs.is_closed() {
         let read = event::poll(POLL_INTERVAL).and_then(|available| available.then(event::read).transpose());
-        let key = match read {
+        let input = match read {
             Ok(None) => continue,
             Ok(Some(Event::Key(key))) if key.kind != KeyEventKind::Release => map_key(key),
             Ok(Some(Event::Resize(_, _))) => Some(Input::Resized),
@@ -87,8 +87,8 @@ fn read_keys(keys: &mpsc::Sender<Input>) {
             // The terminal was closed. Dropping the sender notifies the receiver.
             Err(_) => return,
         };
-        if let Some(key) = key
-            && keys.blocking_send(key).is_err()
+        if let Some(input) = input
+            && inputs.blocking_send(input).is_err()
         {
             return;
         }
@@ -145,8 +145,8 @@ mod tests {
             assert!(output.status.success(), "tmux {args:?}: {}", String::from_utf8_lossy(&output.stderr));
             String::from_utf8(output.stdout).unwrap()
         };
-        let start = dir.path().display().to_string();
-        tmux(&["-f", "/dev/null", "new-session", "-c", &start, "-d", "-x", "150", "-y", "30", "env PS1='$ ' sh"]);
+        let working_dir = dir.path().display().to_string();
+        tmux(&["-f", "/dev/null", "new-session", "-c", &working_dir, "-d", "-x", "150", "-y", "30", "env PS1='$ ' sh"]);
         let test_name = "top::screen::tests::panic_restores_terminal_and_message_is_visible";
         let program = std::env::current_exe().unwrap().display().to_string();
         let line = format!(
