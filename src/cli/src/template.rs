@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn invalid_template_is_rejected() {
         let value = json!({ "Name": "web" });
-        assert!(render("{{.Nmae}}", &value).unwrap_err().message().contains("there are Name"));
+        assert!(render("{{.Nmae}}", &value).unwrap_err().message().contains("available fields: Name"));
         assert_eq!(render("{{range .}}", &value).unwrap_err().code(), 2);
         assert_eq!(render("{{.Name", &value).unwrap_err().code(), 2);
     }
