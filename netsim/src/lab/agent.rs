@@ -31,7 +31,7 @@ impl fmt::Display for AgentUsage {
 
 impl Lab {
     /// Starts an agent and waits until it responds. With a token, the agent joins the cluster of
-    /// node 1. Without one, it resumes from its data directory or creates a cluster.
+    /// node 1. Without a token, the agent resumes from its data directory or creates a cluster.
     pub fn start_agent(&self, node: usize, token: Option<&str>) -> Result<()> {
         let mut command = self.agent_command(node)?;
         if let Some(token) = token {
@@ -60,7 +60,7 @@ impl Lab {
         command.arg("--data-dir").arg(self.agent_data_dir(node)).arg("--socket").arg(self.socket(node));
         command.arg("--engine").arg(format!("unix://{}", self.engine_socket(node).display()));
         command.args(["--advertise-addr", &address(node), "--hostname", &format!("node{node}")]);
-        // The agent persists this setting, so a later start without the flag keeps it.
+        // The agent persists this setting, so a later start without the flag keeps the setting.
         if let Some(mesh) = &self.agents.mesh {
             command.args(["--mesh", mesh]);
         }

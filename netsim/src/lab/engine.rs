@@ -77,7 +77,8 @@ impl Lab {
             return Ok(());
         }
         fs::create_dir_all(&group)?;
-        // This moves all of its threads. Ignore errors: the process may already have exited.
+        // This moves all of the process's threads. Ignore errors: the process may already have
+        // exited.
         let _ = fs::write(group.join("cgroup.procs"), pid.to_string());
         Ok(())
     }

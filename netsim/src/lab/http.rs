@@ -1,6 +1,7 @@
 //! Minimal HTTP client for published ports, and for the Unix sockets of engines and agents.
 //!
-//! It does not support chunked responses. Requests to a Unix socket use HTTP/1.0 to rule them out.
+//! It does not support chunked responses. Requests to a Unix socket use HTTP/1.0 to prevent chunked
+//! responses.
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
@@ -48,7 +49,7 @@ impl FailureKind {
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {reason}", kind.label())]
 pub struct RequestError {
-    /// The way in which it failed.
+    /// The way in which the request failed.
     pub kind: FailureKind,
     /// The details.
     pub reason: String,

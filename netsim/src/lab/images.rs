@@ -28,7 +28,7 @@ pub fn image(tag: &str) -> String {
 }
 
 /// Starts the registry and waits until it responds. Its pid is saved in the lab's directory,
-/// because it may outlive this process.
+/// because the registry may outlive this process.
 pub fn start_registry(lab: &Lab) -> Result<()> {
     let (addr, dir) = (format!("{SUBNET}.254:{PORT}"), lab.config.dir.join("registry"));
     fs::create_dir_all(&dir)?;

@@ -207,7 +207,7 @@ fn run_on_client(lab: &Lab, command: &[&str]) -> Result<String> {
 
 fn new_connections(lab: &Lab, from: &str, target: &str, config: &MeshBenchConfig) -> Result<Measurement> {
     let (requests, url) = (config.requests.to_string(), format!("http://{target}/"));
-    // Ignore errors: after many rounds the addresses repeat, so this one may already exist.
+    // Ignore errors: after many rounds the addresses repeat, so this address may already exist.
     let _ = run_on_client(lab, &["ip", "addr", "add", &format!("{from}/24"), "dev", "eth0"]);
     let stopwatch = CpuStopwatch::start()?;
     // `-l` accepts varying response lengths, because each replica includes its name. ab uses

@@ -9,7 +9,8 @@
 //! - Its processes and network resources carry a marker. Network resources are also listed in the
 //!   state file before they are created.
 //! - [`Lab::down`] works from any process.
-//! - A [`Lab`] is torn down when it is dropped. If its process dies, a watchdog tears it down.
+//! - A [`Lab`] is torn down when it is dropped. If the creating process dies, a watchdog tears the
+//!   lab down.
 //! - If the watchdog dies too, the next [`Lab::up`] removes the remains.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the lab uses real clocks and files")]
@@ -85,7 +86,7 @@ pub struct AgentOptions {
     pub binary_overrides: Mutex<BTreeMap<usize, PathBuf>>,
 }
 
-/// Handle to a running lab, which this process or another one started.
+/// Handle to a running lab, which any process may have started.
 pub struct Lab {
     /// The settings that the lab was started with.
     pub config: LabConfig,

@@ -1,8 +1,8 @@
 //! The lab's network and its faults: one bridge, and a namespace and a veth link per node.
 //!
 //! Each resource is listed in the state file before it is created, and then gets an interface alias
-//! with the lab's directory. Teardown removes only listed resources, and never one with another
-//! lab's alias.
+//! with the lab's directory. Teardown removes only listed resources, and never a resource with
+//! another lab's alias.
 
 use super::process::{has_processes, sh_ok, shell};
 use super::{AgentOptions, BRIDGE, Lab, LabConfig, NODES_MAX, SUBNET, address, namespace, veth_name};
@@ -95,8 +95,8 @@ impl Lab {
         ))
     }
 
-    /// Removes the lab's namespaces and links. Stops with an error at one that has another lab's
-    /// alias.
+    /// Removes the lab's namespaces and links. Stops with an error at a resource that has another
+    /// lab's alias.
     pub(super) fn remove_network(&self) -> Result<()> {
         for name in &self.resources {
             let Some(NetworkResource { is_namespace, alias }) = Self::find_resource(name) else { continue };

@@ -1,7 +1,7 @@
 //! The lab's state file, `lab.json`.
 //!
-//! It is written before any resource is created. Other processes read it to use the lab or to tear
-//! it down. After a crash, it identifies the resources that belong to the lab.
+//! The file is written before any resource is created. Other processes read the file to use or tear
+//! down the lab. After a crash, the file identifies the resources that belong to the lab.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};

@@ -14,7 +14,8 @@ use std::process::{Child, Command, Stdio};
 pub struct Watchdog(Child);
 
 impl Watchdog {
-    /// Starts a watchdog for the lab in `dir`. It waits until this process exits or dismisses it.
+    /// Starts a watchdog for the lab in `dir`. The watchdog waits until it is dismissed or this
+    /// process exits.
     pub fn spawn(dir: &Path) -> Result<Self> {
         let lab = lab_command().context("the lab program is not built: cargo build -p netsim")?;
         // Use a new session, so that Ctrl-C in the terminal does not reach the watchdog.

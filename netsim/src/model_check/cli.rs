@@ -1,7 +1,7 @@
 //! The `netsim model` command.
 
 use super::random_walk::run_walks;
-use super::scenarios::{exhaustive, large, rival_candidates};
+use super::scenarios::{elections_with_restart, exhaustive, large};
 use super::{Scenario, SearchLimits, search};
 use anyhow::{Result, ensure};
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub fn run(cli: &Cli) -> Result<bool> {
     ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
     let (scenarios, secs, walks) = match (&cli.scenario, cli.voters) {
         (Some(_), _) => {
-            (exhaustive().into_iter().chain([rival_candidates()]).chain(large()).collect(), cli.secs, cli.walks)
+            (exhaustive().into_iter().chain([elections_with_restart()]).chain(large()).collect(), cli.secs, cli.walks)
         }
         (None, 3) => (exhaustive(), cli.secs, cli.walks),
         (None, _) => (large(), cli.secs.or(Some(60)), cli.walks.or(Some(u64::MAX))),

@@ -1,7 +1,7 @@
 //! Checks that the model checker detects each injected bug of the lease protocol.
 
 use super::random_walk::run_walks;
-use super::scenarios::{exhaustive, large, quick, rival_candidates};
+use super::scenarios::{elections_with_restart, exhaustive, large, quick};
 use super::{SearchLimits, search};
 use peer_model::injected_bugs::Bug;
 
@@ -10,14 +10,14 @@ use peer_model::injected_bugs::Bug;
 /// The order matters: the simulator also detects the first four, and [`needs_model_checker`]
 /// selects the others. The simulator covers most bugs that are not listed here.
 pub const LEASE_BUGS: &[(Bug, &str)] = &[
-    (Bug::ForgottenPromise, "rivals"),
-    (Bug::NoBootWait, "rivals"),
+    (Bug::ForgottenPromise, "elections-with-restart"),
+    (Bug::NoBootWait, "elections-with-restart"),
     (Bug::ActsAfterLeaseExpiry, "elections"),
-    (Bug::AckBeforeFsync, "rivals"),
+    (Bug::AckBeforeFsync, "elections-with-restart"),
     (Bug::NoDriftMargin, "elections"),
     (Bug::PromiseWhileGranted, "renewals"),
-    (Bug::AcceptsStaleVoterSet, "left-behind"),
-    (Bug::NoStepDown, "three"),
+    (Bug::AcceptsStaleVoterSet, "stale-voter-set"),
+    (Bug::NoStepDown, "three-voters"),
     (Bug::ReusesVoterSetId, "elections"),
     (Bug::OverlappingVoterChanges, "growth"),
     (Bug::SingleStepVoterSwap, "replacement"),
@@ -33,13 +33,15 @@ pub fn needs_model_checker(bug: Bug) -> bool {
 ///
 /// Tries the reduced bounds first, then the full bounds, then random walks.
 pub fn find_violation(scenario: &str) -> Option<(&'static str, usize)> {
-    let search_result =
-        quick().into_iter().chain(exhaustive()).chain([rival_candidates()]).filter(|s| s.name == scenario).find_map(
-            |s| {
-                let (invariant, trace) = search(s, SearchLimits::default()).violation?;
-                Some((invariant, trace.len()))
-            },
-        );
+    let search_result = quick()
+        .into_iter()
+        .chain(exhaustive())
+        .chain([elections_with_restart()])
+        .filter(|s| s.name == scenario)
+        .find_map(|s| {
+            let (invariant, trace) = search(s, SearchLimits::default()).violation?;
+            Some((invariant, trace.len()))
+        });
     search_result.or_else(|| {
         let scenario = large().into_iter().find(|s| s.name == scenario)?;
         let (_, invariant, trace) = run_walks(scenario, 0..5_000, None).violation?;

@@ -10,8 +10,8 @@ use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The time limit, in grant durations. It covers an existing grant, the wait after a restart or
-/// after learning a newer voter set, and collisions between candidates.
+/// The time limit, in grant durations. The limit covers an existing grant, the wait after a restart
+/// or after learning a newer voter set, and collisions between candidates.
 const MAX_GRANT_DURATIONS: u32 = 5;
 
 /// Returns true if a fault-free run from the state `from` elects a leader within the time limit.

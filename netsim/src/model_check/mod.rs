@@ -36,8 +36,8 @@ use std::time::{Duration, Instant};
 pub use state::State;
 pub use transitions::Action;
 
-/// The resolution of every clock in the model. Only the ratios of the lease's durations to it
-/// matter.
+/// The resolution of every clock in the model. Only the ratios of the lease's durations to this
+/// step matter.
 pub const STEP: Duration = Duration::from_secs(1);
 /// The initial time of all clocks. It is far from zero so that no subtraction saturates.
 const START_TIME: MonoTime = MonoTime(1_000_000_000_000);
@@ -47,7 +47,7 @@ const START_TIME: MonoTime = MonoTime(1_000_000_000_000);
 pub struct Bounds {
     /// If true, any subset of the clocks may advance by two steps in a tick instead of one.
     pub clock_drift: bool,
-    /// The maximum number of campaigns, summed over all nodes.
+    /// The maximum number of elections, summed over all nodes.
     pub elections: u8,
     /// Only nodes with an index below this value may campaign.
     pub candidates: usize,
@@ -77,8 +77,8 @@ pub struct Scenario {
     /// `views[a][b]` is the liveness of node `b` as seen by node `a`. It is constant and may be
     /// wrong.
     pub views: Vec<Vec<Liveness>>,
-    /// If true, refusal messages may be delivered. Otherwise they are all lost.
-    pub deliver_refusals: bool,
+    /// If true, rejection messages may be delivered. Otherwise they are all lost.
+    pub deliver_rejections: bool,
     /// The limits of the state space.
     pub bounds: Bounds,
 }

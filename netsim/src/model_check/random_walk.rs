@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// The maximum number of transitions in a walk. A walk also ends when no action is possible.
 const MAX_WALK_LENGTH: usize = 200;
-/// How many random actions are tried in order to find one that changes the state.
+/// How many random actions are tried in order to find an action that changes the state.
 const MAX_ACTION_ATTEMPTS: usize = 60;
 
 /// The result of a series of random walks.
@@ -26,7 +26,8 @@ pub struct WalkReport {
     pub walks: u64,
     /// The total number of transitions.
     pub steps: u64,
-    /// The total number of terms with a leader. It shows whether the walks exercised the protocol.
+    /// The total number of terms with a leader. This number shows whether the walks exercised the
+    /// protocol.
     pub terms: u64,
     /// The real time that the walks took.
     pub elapsed: Duration,

@@ -58,7 +58,7 @@ fn with_fixed_voters(name: &'static str, description: &'static str, voters: usiz
         reconfig_timeouts: immediate_reconfig(),
         allow_reconfig: false,
         views: all_others_down(voters),
-        deliver_refusals: false,
+        deliver_rejections: false,
         bounds,
     }
 }
@@ -117,7 +117,7 @@ pub fn exhaustive() -> Vec<Scenario> {
             Bounds { elections: 1, candidates: 1, proposals: 3, ..BASE_BOUNDS },
         ),
         with_reconfig(
-            "left-behind",
+            "stale-voter-set",
             "three voters and no spare; a voter that was removed as down campaigns with its outdated voter set",
             3,
             views_with_down(3, &[(0, 1)]),
@@ -130,9 +130,14 @@ pub fn exhaustive() -> Vec<Scenario> {
 ///
 /// Without an injected bug, recovery messages make the state space too large to search
 /// exhaustively.
-pub fn rival_candidates() -> Scenario {
+pub fn elections_with_restart() -> Scenario {
     let bounds = Bounds { elections: 2, restarts: 1, ..BASE_BOUNDS };
-    with_fixed_voters("rivals", "three voters, two of which campaign; any of them may restart", 3, bounds)
+    with_fixed_voters(
+        "elections-with-restart",
+        "three voters, two of which campaign; any of them may restart",
+        3,
+        bounds,
+    )
 }
 
 /// Returns the exhaustive scenarios with reduced bounds, which are fast enough for a debug build.
@@ -142,7 +147,7 @@ pub fn quick() -> Vec<Scenario> {
         match scenario.name {
             "elections" => *bounds = Bounds { elections: 2, candidates: 2, ..*bounds },
             "renewals" => bounds.candidates = 1,
-            "left-behind" => bounds.elections = 1,
+            "stale-voter-set" => bounds.elections = 1,
             _ => {}
         }
         scenario
@@ -154,32 +159,32 @@ pub fn quick() -> Vec<Scenario> {
 /// searches and random walks.
 pub fn large() -> Vec<Scenario> {
     let wide = Bounds { clock_drift: true, elections: 6, candidates: 5, proposals: 6, restarts: 3 };
-    let with_refusals = |scenario: Scenario| Scenario { deliver_refusals: true, ..scenario };
+    let with_rejections = |scenario: Scenario| Scenario { deliver_rejections: true, ..scenario };
     vec![
-        with_refusals(with_fixed_voters("five", "five voters", 5, wide)),
-        with_refusals(with_reconfig(
-            "five-changing",
+        with_rejections(with_fixed_voters("five-voters", "five voters", 5, wide)),
+        with_rejections(with_reconfig(
+            "five-voters-replacement",
             "five voters and a spare; each leader sees another voter as down",
             5,
             views_with_down(6, &[(0, 2), (1, 0), (2, 1), (3, 0), (4, 3), (5, 1)]),
             wide,
         )),
-        with_refusals(with_reconfig(
-            "three-changing",
+        with_rejections(with_reconfig(
+            "three-voters-replacement",
             "three voters and two spares; each leader sees another voter as down",
             3,
             views_with_down(5, &[(0, 2), (1, 0), (2, 1), (3, 0), (4, 1)]),
             wide,
         )),
-        with_refusals(with_reconfig(
-            "three-shrinking",
+        with_rejections(with_reconfig(
+            "three-voters-shrinking",
             "three voters and no spare; each leader sees another voter as down and shrinks the set to itself",
             3,
             views_with_down(3, &[(0, 2), (1, 0), (2, 1)]),
             wide,
         )),
-        with_refusals(with_fixed_voters(
-            "three",
+        with_rejections(with_fixed_voters(
+            "three-voters",
             "three voters, with bounds that are too wide for an exhaustive search",
             3,
             wide,

@@ -38,7 +38,7 @@ impl NodeState {
     /// Starts the node at index `node` from `disk`.
     ///
     /// `generation` is the number of restarts of all nodes so far. It seeds the recovery nonce, so
-    /// that each generation uses a different one.
+    /// that each generation uses a different nonce.
     pub fn start(scenario: &Scenario, node: usize, disk: DurableState, generation: u8, now: MonoTime) -> Self {
         let id = node_id(node);
         let views = &scenario.views[node];
@@ -51,7 +51,7 @@ impl NodeState {
             lease.forbid_changes();
         }
         lease.set_members(&members, now);
-        // This call comes last, so that the first campaign is scheduled with the membership view.
+        // This call comes last, so that the first election is scheduled with the membership view.
         let lease = lease.without_optional_delays(now);
         let mut node_state = Self { lease, now, disk, held_term: None, hash: 0, future_hashes: [0; 2] };
         node_state.refresh_cache();
@@ -136,11 +136,11 @@ impl fmt::Display for MessageDisplay<'_> {
             }
             LeaseMessage::Promise { ballot } => write!(f, "promise {}", format_term(*ballot)),
             LeaseMessage::StaleVoterSet { voter_set } => {
-                write!(f, "refused: newer voter set {}", format_voter_set(voter_set))
+                write!(f, "rejected: newer voter set {}", format_voter_set(voter_set))
             }
             LeaseMessage::Rejected { promised, holder, remaining_ms } => {
                 let grant = holder.map(|leader| format!(", granted to n{} for {remaining_ms} ms", index(leader)));
-                write!(f, "refused: promised {}{}", format_term(*promised), grant.unwrap_or_default())
+                write!(f, "rejected: promised {}{}", format_term(*promised), grant.unwrap_or_default())
             }
             LeaseMessage::Propose { ballot, seq, voter_set } => {
                 write!(f, "propose {} #{seq} under {}", format_term(*ballot), format_voter_set(voter_set))
@@ -181,7 +181,7 @@ pub fn index(id: NodeId) -> usize {
 /// How much of the bounds has been used on the path to a state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct BoundsUsage {
-    /// The number of campaigns started.
+    /// The number of elections started.
     pub elections: u8,
     /// The number of restarts.
     pub restarts: u8,
@@ -235,11 +235,11 @@ impl State {
     /// - A ballot is never reused once its round is on disk. Responses to an abandoned ballot are
     ///   ignored, and so are promises for a ballot that already has a majority.
     /// - The promise and the voter set on a disk never regress (a checked invariant). A lower
-    ///   ballot can only be refused, and an older voter set is ignored. If refusals are delivered,
-    ///   a message that causes one still has an effect.
+    ///   ballot can only be rejected, and an older voter set is ignored. If rejections are
+    ///   delivered, a message that causes a rejection still has an effect.
     /// - A recovering node uses only responses with its own nonce, and each generation has a
     ///   different nonce.
-    pub fn is_obsolete(&self, envelope: &Envelope, deliver_refusals: bool) -> bool {
+    pub fn is_obsolete(&self, envelope: &Envelope, deliver_rejections: bool) -> bool {
         let node_state = &self.nodes[envelope.to];
         let (lease, disk) = (&node_state.lease, &node_state.disk);
         match &envelope.message {
@@ -249,7 +249,7 @@ impl State {
             }
             LeaseMessage::Accepted { ballot, .. } => lease.ballot() != Some(*ballot) && ballot.round <= disk.round_used,
             LeaseMessage::Prepare { ballot, .. } | LeaseMessage::Propose { ballot, .. } => {
-                !deliver_refusals && *ballot < lease.promised().min(disk.promised)
+                !deliver_rejections && *ballot < lease.promised().min(disk.promised)
             }
             LeaseMessage::StaleVoterSet { voter_set } => voter_set.id <= lease.voter_set().id.min(disk.voter_set.id),
             LeaseMessage::RecoveryRequest { nonce } => self.nodes[envelope.from].lease.recovery_nonce() != Some(*nonce),
@@ -261,10 +261,10 @@ impl State {
     }
 
     /// Drops the obsolete messages to and from `node`, which reduces the state space.
-    pub fn drop_obsolete_messages(&mut self, node: usize, deliver_refusals: bool) {
+    pub fn drop_obsolete_messages(&mut self, node: usize, deliver_rejections: bool) {
         let mut messages = std::mem::take(&mut self.messages);
         messages.retain(|envelope| {
-            (envelope.to != node && envelope.from != node) || !self.is_obsolete(envelope, deliver_refusals)
+            (envelope.to != node && envelope.from != node) || !self.is_obsolete(envelope, deliver_rejections)
         });
         self.messages = messages;
     }

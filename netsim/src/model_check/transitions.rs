@@ -155,7 +155,7 @@ impl LeaseModel {
                     Output::Send {
                         message: LeaseMessage::Rejected { .. } | LeaseMessage::StaleVoterSet { .. },
                         ..
-                    } if !self.scenario.deliver_refusals => {}
+                    } if !self.scenario.deliver_rejections => {}
                     Output::Send { to, message } => sent.push(Envelope::new(node, index(to), message)),
                     Output::VoterSetCommitted(voter_set) => committed.push(voter_set),
                     Output::Acquired(_) | Output::Lost(_) => {}
@@ -195,14 +195,14 @@ impl LeaseModel {
                 }
             }
         }
-        let deliver_refusals = self.scenario.deliver_refusals;
-        next.drop_obsolete_messages(node, deliver_refusals);
+        let deliver_rejections = self.scenario.deliver_rejections;
+        next.drop_obsolete_messages(node, deliver_rejections);
         let mut has_new_message = false;
         for envelope in sent {
             if self.exceeds_bounds(&envelope) {
                 return None;
             }
-            if !next.is_obsolete(&envelope, deliver_refusals) {
+            if !next.is_obsolete(&envelope, deliver_rejections) {
                 has_new_message |= next.add_message(envelope);
             }
         }

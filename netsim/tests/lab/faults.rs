@@ -144,7 +144,8 @@ fn invariants_hold_when_agents_are_killed_at_random() {
     assert_scenario_passes(Scenario::Kills, None);
 }
 
-/// Building an older binary takes longer than all of these tests, so this one runs only on request.
+/// Building an older binary takes longer than all of these tests, so this test runs only on
+/// request.
 #[test]
 #[ignore = "needs an older `peer` binary in PEER_OLD_BIN"]
 fn invariants_hold_when_agents_are_upgraded_under_load() {

@@ -106,8 +106,8 @@ fn assert_balanced(cluster: &Cluster, port: u16, replicas: usize) {
     check_from(1, curl, "localhost");
     check_from(1, curl, &address(1));
     check_from(2, curl, &address(1));
-    // Use the network of a container that is not a replica. Its pid is valid only in the engine's
-    // pid namespace.
+    // Use the network of a container that is not a replica. The container's pid is valid only in
+    // the engine's pid namespace.
     let client = cluster.docker(1, &["run", "-d", "--name", "asks", "--entrypoint", "/greeter", &image("1"), "1"]);
     let pid = cluster.docker(1, &["inspect", "--format", "{{.State.Pid}}", client.trim()]);
     let engine = cluster.lab.engine_pid(1).unwrap();

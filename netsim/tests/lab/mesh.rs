@@ -14,8 +14,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// Pause between requests. Without it, the load uses all CPUs of a small machine and starves the
-/// debug-build agents, so the test would measure their delays.
+/// Pause between requests. Without the pause, the load uses all CPUs of a small machine and starves
+/// the debug-build agents, so the test would measure their delays.
 const THINK_TIME: Duration = Duration::from_millis(20);
 const MAX_DURATION: Duration = Duration::from_secs(20);
 /// A deregistered replica is stopped once its UDP flows have been idle for three seconds.
@@ -121,8 +121,8 @@ fn assert_no_datagram_is_lost(cluster: Option<Cluster>) {
     cluster.tear_down();
 }
 
-/// Sends `times` datagrams from a new socket. Returns the distinct responses, or `None` if one is
-/// missing.
+/// Sends `times` datagrams from a new socket. Returns the distinct responses, or `None` if a
+/// response is missing.
 fn udp_responses(node: SocketAddr, times: usize) -> Option<BTreeSet<String>> {
     udp_responses_from(0, node, times).ok()
 }
@@ -130,8 +130,8 @@ fn udp_responses(node: SocketAddr, times: usize) -> Option<BTreeSet<String>> {
 /// Like `udp_responses`, from a given source port. Port 0 selects any free port.
 fn udp_responses_from(port: u16, node: SocketAddr, times: usize) -> io::Result<BTreeSet<String>> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap();
-    // Datagrams are not resent. The long timeout distinguishes a lost response from one that is
-    // only late.
+    // Datagrams are not resent. The long timeout distinguishes a lost response from a late
+    // response.
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     socket.connect(node).unwrap();
     let round_trip = || {

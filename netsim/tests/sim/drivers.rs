@@ -1,5 +1,5 @@
 //! Runs the conformance suites of the real engine, disk and network drivers against the simulated
-//! ones.
+//! drivers.
 
 use crate::conformance::{disk, engine, net};
 use netsim::sim::conformance::{DriverHarness, Writes};

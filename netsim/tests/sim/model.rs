@@ -49,7 +49,7 @@ fn invariants_hold_when_voter_set_shrinks_to_leader() {
 
 #[test]
 fn invariants_hold_when_voter_has_outdated_voter_set() {
-    check_scenario("left-behind");
+    check_scenario("stale-voter-set");
 }
 
 #[test]

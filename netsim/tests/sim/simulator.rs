@@ -69,8 +69,8 @@ fn plan_with_unknown_key_is_rejected() {
     }
 }
 
-/// Until the voter set grows, the first node is the only voter. If it failed permanently, the
-/// cluster could not elect a leader.
+/// Until the voter set grows, the first node is the only voter. If that node failed permanently,
+/// the cluster could not elect a leader.
 #[test]
 fn new_cluster_has_three_voters_within_one_second() {
     for seed in 1..21 {
@@ -80,8 +80,8 @@ fn new_cluster_has_three_voters_within_one_second() {
     }
 }
 
-/// Each file describes a fixed bug in `description`, and names the invariant that it violated in
-/// `invariant`.
+/// Each file describes a fixed bug in `description`, and names the invariant that the bug violated
+/// in `invariant`.
 #[test]
 fn regression_plans_violate_no_invariant() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");

@@ -52,8 +52,8 @@ pub fn equal_ignoring_empty(a: &ServiceSpec, b: &ServiceSpec) -> bool {
     prune(json!(a)) == prune(json!(b))
 }
 
-/// Removes the fields that must not affect the comparison: the deploy stamp, the image's
-/// platforms, empty values and defaults.
+/// Removes the fields that must not affect the comparison: the deployment timestamp label, the
+/// image's platforms, empty values and defaults.
 fn normalize(mut spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
     if let Some(labels) = &mut spec.labels {
         labels.remove(DEPLOY_STAMP_LABEL);

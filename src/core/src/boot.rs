@@ -197,7 +197,7 @@ fn read_lease_state(boot: &Boot) -> Result<peer_lease::DurableState, BootError> 
 }
 
 /// Returns the initial voter set. The founder is the only voter at first. A joining node starts
-/// with an empty set and learns the real one from replicated records.
+/// with an empty set and learns the current set from replicated records.
 fn initial_voter_set(me: NodeId, is_founder: bool) -> VoterSet {
     let mut voter_set = VoterSet::initial(me);
     if !is_founder {

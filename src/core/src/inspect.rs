@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 /// A read-only view of a core's internal state, returned by [`Core::inspect`]. The simulator uses
-/// it to check each core after every step.
+/// this view to check each core after every step.
 #[derive(Clone, Copy)]
 pub struct Inspector<'a> {
     pub(crate) core: &'a Core,
@@ -86,7 +86,7 @@ impl<'a> Inspector<'a> {
         self.core.cluster.members.is_removed(node)
     }
 
-    /// Returns the highest ballot that this voter has promised. It may not be durable yet.
+    /// Returns the highest ballot that this voter has promised. The promise may not be durable yet.
     pub fn promised(self) -> Term {
         self.core.cluster.lease.promised()
     }
@@ -132,7 +132,8 @@ impl<'a> Inspector<'a> {
     }
 }
 
-/// Returns the record key that a disk key stands for, or `None` if it is not a record's.
+/// Returns the record key that a disk key stands for, or `None` if the disk key does not belong to
+/// a record.
 pub fn key_on_disk(disk_key: &[u8]) -> Option<Key> {
     peer_store::decode_disk_record_key(disk_key)
 }

@@ -100,7 +100,7 @@ impl Default for Timing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistId(pub u64);
 
-/// Matches a reply to its request. The driver chooses it, never a client.
+/// Matches a reply to its request. The driver chooses the id, never a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
@@ -134,7 +134,7 @@ pub enum Event {
     Wake,
     /// An [`Effect::Persist`] is durable.
     Persisted(PersistId),
-    /// An [`Effect::Persist`] failed. The core will retry it.
+    /// An [`Effect::Persist`] failed. The core will retry the write.
     PersistFailed {
         /// The write that failed.
         id: PersistId,
@@ -163,8 +163,8 @@ pub enum Effect {
         to: NodeId,
         /// The recipient's last known address.
         addr: SocketAddr,
-        /// True if order does not matter, so the message may be sent as a datagram if it fits in
-        /// one.
+        /// True if order does not matter, so the message may be sent as a datagram if it is small
+        /// enough.
         datagram: bool,
         /// The encoded message.
         bytes: Vec<u8>,
@@ -172,14 +172,14 @@ pub enum Effect {
     /// Writes to disk atomically and durably. The driver reports [`Event::Persisted`] or
     /// [`Event::PersistFailed`], in order of id.
     ///
-    /// After a write fails, every later write must fail too until one has `is_retry` set, even if
-    /// the disk has recovered.
+    /// After a write fails, every later write must fail too until a write has `is_retry` set, even
+    /// if the disk has recovered.
     Persist {
         /// The id to report.
         id: PersistId,
         /// The keys to set (`Some`) or delete (`None`).
         writes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-        /// True if this write repeats a failed one. It then also contains all writes issued since
+        /// True if this write repeats a failed one. A retry also contains all writes issued since
         /// the failure.
         is_retry: bool,
     },
@@ -263,7 +263,7 @@ pub enum Notice {
     },
     /// This node was removed from the cluster.
     Removed,
-    /// A problem, or the end of one, described for the operator.
+    /// A problem or its resolution, described for the operator.
     Warning(String),
 }
 

@@ -98,8 +98,8 @@ impl Core {
     }
 
     /// Returns a counter that increases whenever a record, a node's liveness or the lease changes.
-    /// Two things in the views can change without it: lease grants to another node, and the number
-    /// of nodes that have stored a write.
+    /// Two things in the views can change without increasing the counter: lease grants to another
+    /// node, and the number of nodes that have stored a write.
     pub fn change_count(&self) -> u64 {
         self.changes.count()
     }
@@ -197,14 +197,15 @@ impl Core {
     /// The second phase makes decisions. It starts only when every component has seen the current
     /// records:
     ///
-    /// 6. Permit requests come before the leader, which can then respond to its own in this pass.
+    /// 6. Permit requests come before the leader, which can then respond to its own requests in
+    /// this pass.
     /// 7. The leader plans and grants permits.
     /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for the
     ///    latest table version, so that version must already reflect the received records.
     /// 9. Replies come after the routes, because they report port conflicts.
     ///
-    /// The order also determines the sequence of effects and random draws. Changing it changes
-    /// every simulator run, so recorded seeds no longer reproduce their failures.
+    /// The order also determines the sequence of effects and random draws. Changing the order
+    /// changes every simulator run, so recorded seeds no longer reproduce their failures.
     fn run_to_fixpoint(&mut self, now: Now) {
         self.drain_queues(now);
         loop {
@@ -467,8 +468,8 @@ impl Core {
         self.leader.reset_baseline(store, lease);
         if let Some(term) = lease.held_term(now.mono) {
             store.write(vec![(Key::VoterSet, Some(Value::VoterSet(voter_set)))], term, now);
-            // The next change of the voter set waits for these voters. This must follow the write,
-            // which changes the version vector that is compared.
+            // The next change of the voter set waits for these voters. Anti-entropy must start
+            // after the write, which changes the version vector that is compared.
             for voter in self.leader.lagging_voters(&self.cluster) {
                 self.cluster.store.start_anti_entropy(voter);
             }

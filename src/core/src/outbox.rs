@@ -60,8 +60,8 @@ impl Outbox {
     pub fn persist(&mut self, writes: Writes) -> PersistId {
         self.last_id += 1;
         let id = PersistId(self.last_id);
-        // While a retry is scheduled, later writes are merged into it so that none is applied
-        // before it.
+        // While a retry is scheduled, later writes are merged into the retry so that no write is
+        // applied before the retry.
         if let Some((at, retry_id)) = self.retry {
             let (first_id, mut merged) =
                 self.outstanding.remove(&retry_id).map_or((id, Writes::new()), |o| (o.from, o.writes));
@@ -132,7 +132,8 @@ impl Outbox {
         }
     }
 
-    /// Returns true if the write is durable. A failed write becomes durable when its retry does.
+    /// Returns true if the write is durable. A failed write counts as durable once its retry is
+    /// durable.
     pub fn is_durable(&self, id: PersistId) -> bool {
         self.outstanding.first_key_value().is_none_or(|(_, lowest)| lowest.from > id)
     }
@@ -213,7 +214,8 @@ impl Outbox {
         }
     }
 
-    /// Releases the outputs whose writes are durable. Returns those that are messages to this node.
+    /// Releases the outputs whose writes are durable. Returns the released lease messages that are
+    /// addressed to this node.
     pub fn release(&mut self) -> Vec<LeaseMessage> {
         let mut to_self = Vec::new();
         let lowest = self.outstanding.first_key_value().map(|(id, _)| *id);

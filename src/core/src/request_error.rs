@@ -17,7 +17,7 @@ pub enum RequestError {
     /// The object, or a network that it refers to, does not exist.
     #[error("{} {} not found", .0.kind, .0.name)]
     NotFound(ResourceRef),
-    /// The name is taken. A concurrent write on another node may have taken it.
+    /// The name is taken. A concurrent write on another node may have taken the name.
     #[error("{} {}{} already exists", .0.kind, name_prefix(&.0.kind), .0.name)]
     AlreadyExists(ResourceRef),
     /// The request was based on a stale version, or a concurrent write replaced it.
@@ -200,7 +200,7 @@ impl RequestError {
         }
     }
 
-    /// Returns the JSON path of the invalid field. If there is one, the text starts with it.
+    /// Returns the JSON path of the invalid field. The error text starts with this path.
     pub fn field(&self) -> Option<&str> {
         match self {
             Self::InvalidSpec(error) => Some(&error.field),
@@ -221,7 +221,8 @@ impl RequestError {
     }
 }
 
-/// Returns the text before the name in an "already exists" error. Docker adds it only for networks.
+/// Returns the text before the name in an "already exists" error. Docker adds this text only for
+/// networks.
 fn name_prefix(kind: &ResourceKind) -> &'static str {
     if *kind == ResourceKind::Network { "with name " } else { "" }
 }

@@ -58,7 +58,7 @@ pub enum TraceEvent {
         key: Key,
         /// The new version.
         stamp: Stamp,
-        /// True for a deletion. Distinguishes it from an omitted value.
+        /// True for a deletion. Distinguishes a deletion from an omitted value.
         tombstone: bool,
         /// The value, or `None` if it is deleted or confidential.
         value: Option<Box<Value>>,
@@ -68,7 +68,7 @@ pub enum TraceEvent {
         /// The record's key.
         key: Key,
     },
-    /// The node reported to a client that it accepted a write.
+    /// The node reported to a client that a write was accepted.
     WriteAccepted {
         /// The hybrid time of the write.
         index: Hlc,
@@ -82,7 +82,7 @@ pub enum TraceEvent {
     },
     /// The data plane applied a route table with a different set of backends.
     RoutesApplied {
-        /// All tasks that it now routes to.
+        /// All tasks that the data plane now routes to.
         tasks: BTreeSet<TaskId>,
     },
     /// The trace file reached its size limit. Later events are missing.

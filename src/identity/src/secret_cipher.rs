@@ -88,11 +88,11 @@ impl SecretCipher {
     /// fails to decrypt stays sealed, and the engine driver rejects it.
     pub fn prepare_files(&self, op: &mut EngineOp) {
         let EngineOp::Create(plan) = op else { return };
-        for planned in &mut plan.files {
-            let FileContent::Encrypted(sealed) = &planned.content else { continue };
-            match self.open(planned.file.object, sealed) {
-                Ok(plaintext) => planned.content = FileContent::Plain(plaintext),
-                Err(error) => tracing::error!(secret = planned.file.name, %error, "cannot decrypt a secret"),
+        for resolved in &mut plan.files {
+            let FileContent::Encrypted(sealed) = &resolved.content else { continue };
+            match self.open(resolved.file.object, sealed) {
+                Ok(plaintext) => resolved.content = FileContent::Plain(plaintext),
+                Err(error) => tracing::error!(secret = resolved.file.name, %error, "cannot decrypt a secret"),
             }
         }
         expand_templates(plan);
@@ -102,14 +102,14 @@ impl SecretCipher {
 /// Expands the plan's file templates in the task's context. A template may include the task's other
 /// files, in their unexpanded form.
 fn expand_templates(plan: &mut ContainerPlan) {
-    if !plan.files.iter().any(|planned| planned.is_template) {
+    if !plan.files.iter().any(|resolved| resolved.is_template) {
         return;
     }
     let raw = plan.files.clone();
     let file = |kind: ObjectKind, name: &str| {
         let target = target_path(kind, name);
-        let found = raw.iter().find(|planned| planned.file.kind == kind && planned.file.target == target);
-        match found.map(|planned| &planned.content) {
+        let found = raw.iter().find(|resolved| resolved.file.kind == kind && resolved.file.target == target);
+        match found.map(|resolved| &resolved.content) {
             Some(FileContent::Plain(bytes)) => as_utf8(bytes).map(str::to_owned),
             Some(_) => Err(format!("{} {name} is not available", kind.as_str()).into()),
             None => Err(format!("the service has no {} with the target {name}", kind.as_str()).into()),
@@ -124,14 +124,14 @@ fn expand_templates(plan: &mut ContainerPlan) {
         "config" => file(ObjectKind::Config, name),
         _ => Ok(variable(name)),
     };
-    for planned in plan.files.iter_mut().filter(|planned| planned.is_template) {
-        let FileContent::Plain(bytes) = &planned.content else { continue };
+    for resolved in plan.files.iter_mut().filter(|resolved| resolved.is_template) {
+        let FileContent::Plain(bytes) = &resolved.content else { continue };
         let expanded = as_utf8(bytes).and_then(|text| Ok(template::expand_content(text, &plan.context, &lookup)?));
-        planned.content = match expanded {
+        resolved.content = match expanded {
             Ok(text) => FileContent::Plain(text.into_bytes()),
             Err(reason) => FileContent::TemplateError(reason.to_string()),
         };
-        planned.is_template = false;
+        resolved.is_template = false;
     }
 }
 
@@ -147,7 +147,7 @@ fn aad(id: ObjectId) -> Aad<[u8; 16]> {
 mod tests {
     use super::*;
     use peer_model::ids::{NodeId, ServiceId, TaskId};
-    use peer_model::object::{FileRef, PlannedFile};
+    use peer_model::object::{FileRef, ResolvedFile};
     use peer_model::spec::parse;
     use peer_model::spec::template::TemplateContext;
     use peer_model::task::Slot;
@@ -171,7 +171,7 @@ mod tests {
         assert_ne!(cipher.seal(ID, b"hunter2").unwrap(), sealed, "each encryption must use a new nonce");
     }
 
-    fn plan(files: Vec<PlannedFile>) -> ContainerPlan {
+    fn plan(files: Vec<ResolvedFile>) -> ContainerPlan {
         let (service, task) = (ServiceId::from_u128(1), TaskId::from_u128(2));
         let spec = r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}}}"#;
         ContainerPlan {
@@ -201,10 +201,10 @@ mod tests {
         }
     }
 
-    fn file(kind: ObjectKind, id: u128, target: &str, content: FileContent, is_template: bool) -> PlannedFile {
+    fn file(kind: ObjectKind, id: u128, target: &str, content: FileContent, is_template: bool) -> ResolvedFile {
         let (object, target) = (ObjectId::from_u128(id), target.to_owned());
         let file = FileRef { kind, object, name: "x".to_owned(), target, uid: 0, gid: 0, mode: 0o444 };
-        PlannedFile { file, content, is_template }
+        ResolvedFile { file, content, is_template }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! The drivers that execute the operations are in `peer-engine`.
 
 use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
-use crate::object::{PlannedFile, PlannedNetwork};
+use crate::object::{ResolvedFile, ResolvedNetwork};
 use crate::spec::template::TemplateContext;
 use crate::spec::{PublishedPort, TaskSpec};
 use crate::time::WallTime;
@@ -110,9 +110,9 @@ pub struct ContainerPlan {
     /// Host-mode ports to bind on this node.
     pub host_ports: Vec<PublishedPort>,
     /// Secret and config files, with their content.
-    pub files: Vec<PlannedFile>,
+    pub files: Vec<ResolvedFile>,
     /// Networks to attach. If empty, the container uses the engine's default network.
-    pub networks: Vec<PlannedNetwork>,
+    pub networks: Vec<ResolvedNetwork>,
     /// Values for expanding the templates in `files`.
     pub context: TemplateContext,
 }

@@ -224,7 +224,7 @@ pub struct NetworkRef {
 
 /// A secret or config file with its content, as passed to the engine driver.
 #[derive(Debug, Clone, PartialEq)]
-pub struct PlannedFile {
+pub struct ResolvedFile {
     /// Path, owner and permissions of the file.
     pub file: FileRef,
     /// The content, or the reason why it is unavailable.
@@ -233,7 +233,7 @@ pub struct PlannedFile {
     pub is_template: bool,
 }
 
-/// The reason why the content of a [`PlannedFile`] is unavailable.
+/// The reason why the content of a [`ResolvedFile`] is unavailable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FileContentError {
     /// The object was removed.
@@ -264,7 +264,7 @@ pub enum FileContentError {
     },
 }
 
-impl PlannedFile {
+impl ResolvedFile {
     /// Returns the file's plaintext, or an error that explains why it is unavailable.
     pub fn bytes(&self) -> Result<&[u8], FileContentError> {
         let (kind, name) = (self.file.kind, self.file.name.clone());
@@ -279,7 +279,7 @@ impl PlannedFile {
     }
 }
 
-/// The content of a [`PlannedFile`].
+/// The content of a [`ResolvedFile`].
 #[derive(Clone, PartialEq)]
 pub enum FileContent {
     /// The secret or config was removed, so the container cannot be created.
@@ -305,7 +305,7 @@ impl fmt::Debug for FileContent {
 
 /// A network to attach to a container. The engine driver creates it as a bridge on the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlannedNetwork {
+pub struct ResolvedNetwork {
     /// Id of the cluster network.
     pub id: ObjectId,
     /// Name of the cluster network.

@@ -43,7 +43,7 @@ use peer_model::engine::*;
 use peer_model::generic_resources;
 use peer_model::ids::TaskId;
 use peer_model::node::EngineState;
-use peer_model::object::{PlannedFile, PlannedNetwork};
+use peer_model::object::{ResolvedFile, ResolvedNetwork};
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{MonoTime, Now, earlier_deadline};
@@ -78,9 +78,9 @@ pub struct Assignment {
     /// revision may differ.
     pub ingress: bool,
     /// The secrets and configs to provide to the container.
-    pub files: Vec<PlannedFile>,
+    pub files: Vec<ResolvedFile>,
     /// The networks to attach the container to.
-    pub networks: Vec<PlannedNetwork>,
+    pub networks: Vec<ResolvedNetwork>,
     /// The status that this node last stored. It is read only when the task is first assigned in
     /// this generation of the agent.
     pub stored_status: Option<TaskStatus>,

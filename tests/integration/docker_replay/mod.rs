@@ -59,7 +59,7 @@ impl Replayer {
     /// Returns the first exchange recorded for the CLI command `command` whose path starts with
     /// `path`.
     fn find_recorded(&self, command: &str, path: &str) -> Value {
-        let is_match = |e: &&Value| e["from"] == command && e["path"].as_str().unwrap().starts_with(path);
+        let is_match = |e: &&Value| e["command"] == command && e["path"].as_str().unwrap().starts_with(path);
         self.recorded.iter().find(is_match).unwrap_or_else(|| panic!("{command} {path} was not recorded")).clone()
     }
 
@@ -72,7 +72,7 @@ impl Replayer {
             self.mismatches
                 .push(format!("{command} {path}: expected status {}, got {status}: {response}", expected["status"]));
         }
-        compare(&expected["answer"], &response, "", &mut |mismatch| {
+        compare(&expected["response"], &response, "", &mut |mismatch| {
             self.mismatches.push(format!("{command} {path}: {mismatch}"))
         });
         response
@@ -183,7 +183,7 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
     })
     .await;
     let expected =
-        replayer.find_recorded("10-service-update-image", "/services/greeters")["answer"]["UpdateStatus"].clone();
+        replayer.find_recorded("10-service-update-image", "/services/greeters")["response"]["UpdateStatus"].clone();
     compare(&expected, &actual["UpdateStatus"], "UpdateStatus", &mut |mismatch| replayer.mismatches.push(mismatch));
 
     // Compare the node and cluster endpoints.
@@ -192,7 +192,7 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
     replayer.replay("18-node-inspect", "/nodes/", &node, None).await;
     replayer.replay("61-swarm-join-token", "/swarm", "/swarm", None).await;
     for (command, path) in [("02-info", "/info"), ("01-version", "/version")] {
-        let expected = replayer.find_recorded(command, path)["answer"].clone();
+        let expected = replayer.find_recorded(command, path)["response"].clone();
         let (status, actual) = replayer.send("GET", path, None).await;
         assert_eq!(status, 200);
         for (key, value) in expected.as_object().unwrap() {

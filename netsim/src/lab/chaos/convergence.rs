@@ -1,7 +1,8 @@
 //! Convergence check that runs after the faults are healed.
 //!
 //! Within a time limit, there must be one leader, every node must see every node as ready, all
-//! stores must be equal, and exactly the desired tasks must run. After that, no record may change.
+//! stores must be equal, and exactly the desired tasks must run. After convergence, no record may
+//! change.
 
 use super::engines;
 use super::event_log::wall_ms;

@@ -89,9 +89,12 @@ impl<'a> FaultInjector<'a> {
         match self.revert(fault, node.unwrap_or(0)) {
             Ok(()) if matches!(fault, Fault::KillContainer(_)) => {}
             Ok(()) => self.events.log(&source, &format!("reverted: {fault}")),
-            // A node that cannot restart from its own disk has lost data.
             Err(error) => {
-                self.events.record_violation(&Violation::new("boot", format!("{source}: after {fault}: {error:#}")))
+                // An agent that cannot restart from its own disk violates the `boot` invariant.
+                // Any other failure also fails the run, because the fault may still be active.
+                let restarts_agent = matches!(fault, Fault::KillAgent(_) | Fault::StopAgent(_) | Fault::PowerOff(_));
+                let invariant = if restarts_agent { "boot" } else { "fault-revert" };
+                self.events.record_violation(&Violation::new(invariant, format!("{source}: after {fault}: {error:#}")))
             }
         }
         if let Some(node) = node {
@@ -111,7 +114,7 @@ impl<'a> FaultInjector<'a> {
             Fault::PowerOff(_) => lab.power_off(node),
             Fault::KillEngine(_) => lab.kill_engine(node),
             Fault::KillContainer(_) => self.kill_container(node),
-            Fault::Cut { .. } | Fault::Partition(..) => {
+            Fault::DropPackets { .. } | Fault::Partition(..) => {
                 blocked_pairs(fault).try_for_each(|(from, to)| lab.block_from(to, from))
             }
         }
@@ -126,7 +129,7 @@ impl<'a> FaultInjector<'a> {
             Fault::PowerOff(_) => lab.power_on(node),
             Fault::KillEngine(_) => lab.start_engine(node),
             Fault::KillContainer(_) => Ok(()),
-            Fault::Cut { .. } | Fault::Partition(..) => {
+            Fault::DropPackets { .. } | Fault::Partition(..) => {
                 blocked_pairs(fault).try_for_each(|(from, to)| lab.unblock_from(to, from))
             }
         }
@@ -154,7 +157,7 @@ impl<'a> FaultInjector<'a> {
 /// Returns the `(sender, receiver)` pairs whose packets the fault drops.
 fn blocked_pairs(fault: &Fault) -> Box<dyn Iterator<Item = (usize, usize)> + '_> {
     match fault {
-        Fault::Cut { from, to, bidirectional } => {
+        Fault::DropPackets { from, to, bidirectional } => {
             Box::new([(*from, *to)].into_iter().chain(bidirectional.then_some((*to, *from))))
         }
         Fault::Partition(left, right) => {

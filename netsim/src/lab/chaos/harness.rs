@@ -59,7 +59,7 @@ pub struct Harness<'a> {
     /// Periods with only planned changes and no effects of earlier faults, in Unix milliseconds.
     fault_free_periods: Vec<Range<u64>>,
     /// Further periods in which no request may fail. The other invariants of fault-free periods do
-    /// not apply to them.
+    /// not apply to these periods.
     no_failure_periods: Vec<Range<u64>>,
     /// Periods in which the whole machine was stalled. Requests that overlap them may fail.
     stalls: Vec<Range<u64>>,
@@ -261,7 +261,7 @@ impl<'a> Harness<'a> {
 
     /// Restarts engines that hung on their own, and returns true if there were any. Such a hang
     /// counts as one more fault, not as a violation. The saved stack dump shows whether one of the
-    /// agent's requests caused it.
+    /// agent's requests caused the hang.
     fn restart_hung_engines(&mut self) -> Result<bool> {
         let before = self.hung_engines.len();
         for node in 1..=self.lab.config.nodes {

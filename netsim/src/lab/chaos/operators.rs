@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of a command's arguments that appear in the event log.
 const LOGGED_ARGS: usize = 8;
 
-/// Name and published port of the services that always exist. Clients send their requests to these.
+/// Name and published port of the services that always exist. Clients send their requests to these
+/// services.
 pub const SERVICES: [(&str, u16); 2] = [("steady", 9_000), ("web", 9_001)];
 /// A service that operators create and remove during fault phases.
 const TRANSIENT_SERVICE: (&str, u16) = ("extra", 9_002);
@@ -34,7 +35,7 @@ pub struct Operators {
     /// Number of commands that failed.
     pub rejected: AtomicU64,
     /// Names of zero-replica services that exist only to detect lost writes. Includes acknowledged
-    /// writes and pending ones, which are on the disk of the node that received them.
+    /// writes and pending writes, which are on the disk of the node that received them.
     pub marker_services: Mutex<BTreeSet<String>>,
     /// The number in the name of the next marker service.
     counter: AtomicU64,

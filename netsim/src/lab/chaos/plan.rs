@@ -25,7 +25,7 @@ pub enum Fault {
     /// Takes the node's link down.
     LinkDown(Target),
     /// Silently drops the packets from one node to another.
-    Cut {
+    DropPackets {
         /// The sending node.
         from: usize,
         /// The receiving node.
@@ -84,7 +84,7 @@ fn random_fault(rng: &mut Rng, nodes: usize) -> Fault {
         56..=67 => {
             let from = 1 + rng.index(nodes);
             let to = 1 + (from + rng.index(nodes.max(2) - 1)) % nodes;
-            Fault::Cut { from, to, bidirectional: rng.permille(600) }
+            Fault::DropPackets { from, to, bidirectional: rng.permille(600) }
         }
         68..=73 => {
             let mut all: Vec<usize> = (1..=nodes).collect();
@@ -112,7 +112,7 @@ impl Fault {
             | Self::PowerOff(t)
             | Self::KillEngine(t)
             | Self::KillContainer(t) => Some(t),
-            Self::Cut { .. } | Self::Partition(..) => None,
+            Self::DropPackets { .. } | Self::Partition(..) => None,
         }
     }
 
@@ -129,8 +129,8 @@ impl fmt::Display for Fault {
             Self::StopAgent(_) => f.write_str("agent stopped (SIGTERM)"),
             Self::PauseAgent(_) => f.write_str("agent paused (SIGSTOP)"),
             Self::LinkDown(_) => f.write_str("link down"),
-            Self::Cut { from, to, bidirectional: true } => write!(f, "partition between n{from} and n{to}"),
-            Self::Cut { from, to, bidirectional: false } => write!(f, "packets from n{from} to n{to} dropped"),
+            Self::DropPackets { from, to, bidirectional: true } => write!(f, "partition between n{from} and n{to}"),
+            Self::DropPackets { from, to, bidirectional: false } => write!(f, "packets from n{from} to n{to} dropped"),
             Self::Partition(left, right) => write!(f, "partition between {left:?} and {right:?}"),
             Self::PowerOff(_) => f.write_str("power cut"),
             Self::KillEngine(_) => f.write_str("engine killed with its containers"),
@@ -153,7 +153,9 @@ mod tests {
         for planned in &plan {
             assert!(planned.start + planned.duration <= Duration::from_secs(600));
             match &planned.fault {
-                Fault::Cut { from, to, .. } => assert!(from != to && (1..=5).contains(from) && (1..=5).contains(to)),
+                Fault::DropPackets { from, to, .. } => {
+                    assert!(from != to && (1..=5).contains(from) && (1..=5).contains(to))
+                }
                 Fault::Partition(left, right) => assert_eq!((left.len(), right.len()), (2, 3)),
                 _ => {}
             }

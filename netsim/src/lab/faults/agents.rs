@@ -8,7 +8,8 @@ use anyhow::{Context, Result, ensure};
 use std::thread;
 use std::time::Duration;
 
-/// Maximum delay between two kills. It is short, so that some kills hit an agent during startup.
+/// Maximum delay between two kills. The delay is short, so that some kills hit an agent during
+/// startup.
 const MAX_KILL_DELAY_MS: u64 = 1_000;
 /// After this many kills, all agents must become ready. This detects a stuck agent before another
 /// kill restarts it.

@@ -1,8 +1,8 @@
 //! Named fault scenarios: `lab faults`.
 //!
-//! Each scenario runs in its own lab, under client load. It ends like a chaos run: the cluster must
-//! converge, planned changes must fail no request, and the agents' traces must satisfy the
-//! invariants.
+//! Each scenario runs in its own lab, under client load. A scenario ends like a chaos run: the
+//! cluster must converge, planned changes must fail no request, and the agents' traces must satisfy
+//! the invariants.
 
 mod agents;
 mod machine;

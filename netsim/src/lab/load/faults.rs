@@ -1,6 +1,7 @@
 //! Unplanned faults under load: `lab mesh-faults`.
 //!
-//! It measures how many requests fail, and for how long after the fault new requests still fail.
+//! The command measures how many requests fail, and for how long after the fault new requests still
+//! fail.
 
 use super::scenarios::{Loads, SERVICE, ScenarioConfig, create_service, is_userspace, wait_ready, wait_replicas};
 use super::{LoadReport, Mode, header};
@@ -33,8 +34,8 @@ impl Fault {
     pub const ALL: [Self; 3] = [Self::Replica, Self::Node, Self::Agent];
 
     /// Returns the time after the fault from which new requests must succeed. HTTP-aware ports also
-    /// retry earlier requests, so that those succeed too. If the agent proxies a node's
-    /// connections, they fail when the agent dies.
+    /// retry earlier requests, so that those requests succeed too. Connections that the agent
+    /// proxies fail when the agent dies.
     fn recovery_goal(self, kernel_mesh: bool) -> Duration {
         match self {
             Self::Replica => Duration::from_millis(500),
@@ -127,8 +128,8 @@ fn inject(lab: &Lab, fault: Fault) -> Result<()> {
     }
 }
 
-/// Reverts the fault and redistributes the replicas, so that the target node has one for the next
-/// fault.
+/// Reverts the fault and redistributes the replicas, so that the target node has a replica for the
+/// next fault.
 fn revert(lab: &Lab, fault: Fault) -> Result<()> {
     match fault {
         Fault::Replica => {}

@@ -43,8 +43,8 @@ impl LoadScenario {
 
     /// Returns true if failures are unavoidable for this port, mode and image.
     fn allows_failures(self, http: bool, mode: Mode, exits_immediately: bool) -> bool {
-        // A layer 4 proxy cannot see request boundaries. A busy keep-alive connection is therefore
-        // cut if the server exits without closing it between requests, or if the agent stops.
+        // A layer 4 proxy cannot see request boundaries. A busy keep-alive connection therefore
+        // breaks if the server exits without closing it between requests, or if the agent stops.
         let connection_is_cut = exits_immediately || matches!(self, Self::Restart | Self::Lease);
         !http && mode == Mode::KeepAlive && connection_is_cut
     }
@@ -272,7 +272,7 @@ fn run_operation(
             lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;
             wait_replicas(lab, 1, 5)
         }
-        // `run_scenario` handles these, one node at a time.
+        // `run_scenario` handles these scenarios, one node at a time.
         LoadScenario::Restart | LoadScenario::Lease => Ok(()),
     }
 }

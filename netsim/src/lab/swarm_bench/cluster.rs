@@ -176,7 +176,7 @@ impl<'l> Cluster<'l> {
         update_spec_via(&self.orchestrator.socket(self.lab, self.api_node), TIMEOUT, name, edit)
     }
 
-    /// Tries to scale a service until one of `nodes` accepts the write. Returns the time that took,
+    /// Tries to scale a service until one of `nodes` accepts the write. Returns the elapsed time,
     /// or `None` on timeout.
     ///
     /// Attempts rotate over the nodes, each on its own thread. An early attempt may hang for a long

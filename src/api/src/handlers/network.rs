@@ -24,7 +24,7 @@ use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::{NodeView, ObjectView};
 use peer_engine::docker::networks::{MTU, NetworkGuard};
 use peer_model::engine::LABEL_NETWORK;
-use peer_model::object::{ObjectKind, PlannedNetwork};
+use peer_model::object::{ObjectKind, ResolvedNetwork};
 use peer_model::spec::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, is_in_network};
 use serde::Serialize;
 use serde_json::Value;
@@ -290,7 +290,7 @@ pub async fn forward_container_query(api: &Api, engine: &EngineProxy, request: R
 /// the caller holds the returned guard.
 async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<NetworkGuard>, ApiError> {
     let Some(bridges) = api.deps.bridges.as_ref().filter(|_| !names.is_empty()) else { return Ok(None) };
-    let mut planned = Vec::new();
+    let mut resolved = Vec::new();
     for ObjectView { object, .. } in networks(api).await?.into_iter().filter(|v| names.contains(&*v.object.name)) {
         let spec: NetworkCreateRequest = serde_json::from_str(&object.spec_json).unwrap_or_default();
         if spec.attachable != Some(true) {
@@ -298,12 +298,12 @@ async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<Netwo
             return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
         }
         let (id, name, spec_json) = (object.id, object.name, Some(object.spec_json));
-        planned.push(PlannedNetwork { id, name, spec_json, aliases: Vec::new() });
+        resolved.push(ResolvedNetwork { id, name, spec_json, aliases: Vec::new() });
     }
-    if planned.is_empty() {
+    if resolved.is_empty() {
         return Ok(None);
     }
-    let guard = bridges.ensure(&planned).await;
+    let guard = bridges.ensure(&resolved).await;
     guard
         .map(Some)
         .map_err(|error| ApiError::unavailable(format!("cannot create the cluster network on this node: {error}")))

@@ -21,8 +21,8 @@ pub struct Members {
     pub detector: Membership,
     me: NodeId,
     addr: SocketAddr,
-    /// The write of the generation number. Gossip is held back until it is durable, so that other
-    /// nodes never see a number that a crash could reuse.
+    /// The write of the generation number. Gossip is held back until this write is durable, so that
+    /// other nodes never see a number that a crash could reuse.
     generation_persist: PersistId,
     removed: BTreeSet<NodeId>,
     /// Members that rejected this node because it was removed from the cluster. Each of them has
@@ -132,7 +132,7 @@ impl Members {
             return;
         }
         // New members are also passed incrementally. When thousands of nodes join, sending the full
-        // list for each would dominate the run time.
+        // list for each node would dominate the run time.
         let mut changed_nodes = std::mem::take(&mut self.liveness_changed);
         changed_nodes.append(&mut self.detector.take_added());
         let removal_count = Some(self.detector.removal_count());
@@ -156,7 +156,7 @@ impl Members {
         self.removed.contains(&node)
     }
 
-    /// Marks a node, possibly this one, as removed. Returns false if it already was.
+    /// Marks a node, possibly this node, as removed. Returns false if the node was already marked.
     pub fn remove(&mut self, node: NodeId) -> bool {
         let is_new = self.removed.insert(node);
         if is_new && node != self.me {
@@ -167,8 +167,9 @@ impl Members {
         is_new
     }
 
-    /// Bans the removed nodes if there are new ones. The ban waits for the removal record to be
-    /// durable, because the rejected node treats a rejection as an acknowledgement of that record.
+    /// Bans the removed nodes if a node was removed since the last ban. The ban waits for the
+    /// removal record to be durable, because the rejected node treats a rejection as an
+    /// acknowledgement of that record.
     pub fn ban_removed(&mut self, outbox: &mut Outbox) {
         if std::mem::take(&mut self.ban_due) {
             outbox.push(Effect::Ban(self.removed.clone()));
@@ -194,10 +195,10 @@ impl Members {
         self.rejected_by.contains(&node)
     }
 
-    /// Sends a message to a member once all earlier writes are durable. Drops it if the member's
-    /// address is unknown.
+    /// Sends a message to a member once all earlier writes are durable. Drops the message if the
+    /// member's address is unknown.
     pub fn send(&self, to: NodeId, message: &Message, outbox: &mut Outbox) {
-        // These messages are repeated periodically, so losing one is harmless.
+        // These messages are repeated periodically, so a lost message is harmless.
         let datagram = matches!(
             message,
             Message::CompareHash { .. }
@@ -219,8 +220,8 @@ impl Members {
         }
     }
 
-    /// Queues a message of the failure detector. It waits only while the generation number is not
-    /// durable, so that a slow disk does not make this node appear down.
+    /// Queues a message of the failure detector. The message waits only while the generation number
+    /// is not durable, so that a slow disk does not make this node appear down.
     pub fn send_gossip(&self, effect: Effect, outbox: &mut Outbox) {
         if outbox.is_durable(self.generation_persist) { outbox.push_now(effect) } else { outbox.push(effect) }
     }

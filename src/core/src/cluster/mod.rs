@@ -46,8 +46,8 @@ impl ClusterState {
         self.members.has_quorum(self.lease.voter_set())
     }
 
-    /// Returns the leader as far as this node knows. This is the node to which it has granted the
-    /// lease, or else the leader that wrote the voter set record.
+    /// Returns the leader as far as this node knows. The leader is the node to which this node has
+    /// granted the lease, or else the leader that wrote the voter set record.
     pub fn leader(&self, now: MonoTime) -> Option<(NodeId, Term)> {
         let recorded = || match self.store.record(&Key::VoterSet) {
             Some(record) if record.stamp.term != Term::ZERO => Some((record.stamp.term.node, record.stamp.term)),
@@ -63,8 +63,8 @@ impl ClusterState {
     }
 
     /// Returns true if `node` has stored this node's writes up to `seq`. A member that rejects this
-    /// node as removed has stored the removal record. If this node wrote that record, it was its
-    /// last write, so the rejection acts as an acknowledgement.
+    /// node as removed has stored the removal record. If this node wrote that record, the record
+    /// was this node's last write, so the rejection acts as an acknowledgement.
     pub fn is_stored_on(&self, node: NodeId, seq: u64) -> bool {
         let removal =
             || self.store.record(&Key::NodeSpec(self.me())).filter(|_| self.store.node_spec(self.me()).removed);
@@ -115,8 +115,8 @@ impl ClusterState {
         self.members.detector.set_heartbeat_peers(heartbeat_peers, now);
     }
 
-    /// Returns the members that this node exchanges lease renewals with: all other voters if it is
-    /// the leader, or the leader if it is a voter.
+    /// Returns the members that this node exchanges lease renewals with: all other voters if this
+    /// node is the leader, or the leader if this node is another voter.
     fn heartbeat_peers(&self, now: MonoTime) -> HeartbeatPeers {
         let voters = &self.lease.voter_set().voters;
         let Some((leader, _)) = self.leader(now) else { return HeartbeatPeers::default() };

@@ -1,7 +1,7 @@
 //! Resolution of a spec's references to secrets, configs and networks.
 
 use peer_model::ids::{ClusterId, ObjectId};
-use peer_model::object::{FileContent, FileRef, NetworkRef, Object, ObjectKind, PlannedFile, PlannedNetwork};
+use peer_model::object::{FileContent, FileRef, NetworkRef, Object, ObjectKind, ResolvedFile, ResolvedNetwork};
 use peer_model::record::{Key, Value};
 use peer_model::spec::ServiceSpec;
 use peer_store::Store;
@@ -19,13 +19,13 @@ impl<'a> Resolver<'a> {
         Self { cluster, store }
     }
 
-    /// Resolves a task's files and networks. Returns `None` while any of their records has not
+    /// Resolves a task's files and networks. Returns `None` until all of their records have
     /// arrived.
-    pub fn resolve(&self, spec: &ServiceSpec, service: &str) -> Option<(Vec<PlannedFile>, Vec<PlannedNetwork>)> {
+    pub fn resolve(&self, spec: &ServiceSpec, service: &str) -> Option<(Vec<ResolvedFile>, Vec<ResolvedNetwork>)> {
         let container = &spec.task.container;
-        let files: Option<Vec<_>> = container.files.iter().map(|file| self.planned_file(file)).collect();
+        let files: Option<Vec<_>> = container.files.iter().map(|file| self.resolve_file(file)).collect();
         let networks: Option<Vec<_>> =
-            container.networks.iter().map(|network| self.planned_network(network, service)).collect();
+            container.networks.iter().map(|network| self.resolve_network(network, service)).collect();
         Some((files?, networks?))
     }
 
@@ -57,7 +57,7 @@ impl<'a> Resolver<'a> {
         }
     }
 
-    fn planned_file(&self, file: &FileRef) -> Option<PlannedFile> {
+    fn resolve_file(&self, file: &FileRef) -> Option<ResolvedFile> {
         let record = self.store.record(&Key::Object(file.kind, file.object))?;
         let content = match &record.value {
             Some(Value::Object(object)) if file.kind == ObjectKind::Secret => {
@@ -66,10 +66,10 @@ impl<'a> Resolver<'a> {
             Some(Value::Object(object)) => FileContent::Plain(object.data.clone()),
             _ => FileContent::Removed,
         };
-        Some(PlannedFile { file: file.clone(), content, is_template: self.is_template(file) })
+        Some(ResolvedFile { file: file.clone(), content, is_template: self.is_template(file) })
     }
 
-    fn planned_network(&self, reference: &NetworkRef, service: &str) -> Option<PlannedNetwork> {
+    fn resolve_network(&self, reference: &NetworkRef, service: &str) -> Option<ResolvedNetwork> {
         let id = self.network_id(reference);
         let record = self.store.record(&Key::Object(ObjectKind::Network, id))?;
         let object = match &record.value {
@@ -79,7 +79,7 @@ impl<'a> Resolver<'a> {
         // As in Swarm, the aliases are the service's name and `tasks.<service>`.
         let mut aliases = vec![service.to_owned(), format!("tasks.{service}")];
         aliases.extend(reference.aliases.iter().filter(|alias| *alias != service).cloned());
-        Some(PlannedNetwork {
+        Some(ResolvedNetwork {
             id,
             name: object.map_or_else(|| reference.target.clone(), |o| o.name.clone()),
             spec_json: object.map(|o| o.spec_json.clone()),

@@ -23,8 +23,8 @@ impl SpecCache {
     /// Returns the parsed spec of a revision, or `None` if its record is missing or invalid. Logs a
     /// warning if it is invalid.
     ///
-    /// Specs are validated before they are written, so an invalid one comes from a newer version or
-    /// a malicious node. Its service is left unchanged.
+    /// Specs are validated before they are written, so an invalid spec comes from a newer version
+    /// or a malicious node. The service of such a spec is left unchanged.
     pub fn load(
         &mut self,
         service: ServiceId,
@@ -49,8 +49,8 @@ impl SpecCache {
         }
     }
 
-    /// Drops the specs whose revisions were deleted. The specs of a removed service stay until
-    /// then, because its tasks reserve resources until they have stopped.
+    /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its
+    /// revisions are deleted, because its tasks reserve resources until they have stopped.
     pub fn prune(&mut self, store: &Store) {
         let known: BTreeSet<RevisionId> = store.all_revisions().map(|(_, revision)| revision).collect();
         self.specs.retain(|id, _| known.contains(id));

@@ -130,7 +130,7 @@ impl EventRecorder {
         let changed_keys = std::mem::take(&mut self.changed_keys);
         // Key order puts nodes before services and services before tasks, so an event refers only
         // to objects that were already reported. A rollout advances, pauses or ends because of its
-        // tasks, so those events come last.
+        // tasks, so rollout events come last.
         let is_reported_first = |key: &Key| match key {
             Key::Rollout(id) => cluster
                 .store
@@ -191,7 +191,7 @@ impl EventRecorder {
         // After this agent starts, existing nodes first appear as down or unknown. Their first
         // change to a known state is not an event.
         let known_state = |state: Option<&'static str>| state.filter(|state| !matches!(*state, "down" | "unknown"));
-        // It is also not an event that a restarted agent has not yet queried its engine.
+        // A restarted agent that has not yet queried its engine produces no event either.
         let engine_unknown = description.engine == EngineState::Unknown;
         let state = match self.nodes.get(&id).and_then(|old| old.state) {
             Some(before) if engine_unknown && state == Some("unknown") => Some(before),
@@ -224,7 +224,7 @@ impl EventRecorder {
                 .into_iter()
                 .collect();
         };
-        // If the revision has not arrived yet, this function runs again when it does.
+        // If the revision has not arrived yet, its arrival triggers this function again.
         let Some(spec) = cluster.specs.get(service.current) else { return Vec::new() };
         let replicas = match spec.mode {
             Mode::Replicated(count) => Some(count),

@@ -19,8 +19,8 @@ use std::time::Duration;
 /// The interval between two runs.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// How long the wall clock must run without a jump before it is used to collect tombstones.
-/// Collecting one too early is unsafe, because a disk restored from a snapshot may still contain
-/// the deleted record.
+/// Collecting a tombstone too early is unsafe, because a disk restored from a snapshot may still
+/// contain the deleted record.
 const MIN_CLOCK_STABILITY: Duration = Duration::from_secs(600);
 
 /// The schedule and the state of the periodic work.

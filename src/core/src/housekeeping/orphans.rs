@@ -13,8 +13,8 @@ use peer_worker::Worker;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a container may lack a record. It is long enough for anti-entropy to have fetched a
-/// record that exists.
+/// How long a container may lack a record. The period is long enough for anti-entropy to have
+/// fetched a record that exists.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The local containers that have no task record.
@@ -27,7 +27,7 @@ pub struct OrphanTracker {
 
 impl OrphanTracker {
     /// Records that this node has the same records as another node, or is a leader that has caught
-    /// up. This counts only while the cluster has a leader.
+    /// up. Does nothing while the cluster has no leader.
     pub fn mark_in_sync(&mut self, cluster: &ClusterState, now: MonoTime) {
         if cluster.leader(now).is_some() {
             self.last_in_sync = now;

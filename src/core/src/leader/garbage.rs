@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long the revisions of a removed service are kept. A concurrent update on another node may
-/// override the removal and refer to one of them.
+/// override the removal and refer to one of these revisions.
 const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
 
 /// Appends the deletions of unreferenced records to a plan's writes: rollouts and revisions of

@@ -102,8 +102,8 @@ impl Leader {
     /// Runs one step of the leader's work. Writes decisions to the store, and allows the lease to
     /// change the voter set when that is safe.
     pub fn step(&mut self, cluster: &mut ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) -> Step {
-        // If the lease is not valid at this instant, make no decisions. The lease reports when it
-        // is lost.
+        // If the lease is not valid at this instant, make no decisions. A later `Output::Lost` from
+        // the lease stops the leader.
         let Some(state) = self.valid_state(&cluster.lease, now.mono) else { return Step::default() };
         let LeaderState { voter_sync, planner, permit_issuer, .. } = state;
         if !voter_sync.is_caught_up() {

@@ -22,8 +22,8 @@ const REPLICATION_DELAY: Duration = Duration::from_millis(10);
 /// The leader's state for responding to permit requests.
 #[derive(Debug)]
 pub struct PermitIssuer {
-    /// A random id for this period of leadership. A request that carries it cannot have been sent
-    /// before the period began.
+    /// A random id for this period of leadership. A request that carries this id cannot have been
+    /// sent before the period began.
     leadership_id: u64,
     /// True if the open requests must be evaluated again because an input may have changed.
     due: bool,
@@ -34,7 +34,7 @@ pub struct PermitIssuer {
 /// The leader's decision on a permit request for one task.
 enum PermitDecision {
     Grant,
-    /// Not yet. Evaluate again at the given time, or at the next change if there is none.
+    /// Not yet. Evaluate again at the given time, or at the next change if no time is given.
     Defer(Option<MonoTime>),
     Deny,
 }
@@ -65,7 +65,7 @@ impl PermitIssuer {
         Message::GrantPermits { number, leadership_id: self.leadership_id, tasks }
     }
 
-    /// Returns the responses to new permit requests, and to open ones that can now be granted.
+    /// Returns the responses to new permit requests, and to open requests that can now be granted.
     pub fn respond(&mut self, soft_state: &mut SoftState, cluster: &ClusterState, now: Now) -> Vec<(NodeId, Message)> {
         if !self.due && self.recheck_at.is_none_or(|at| at > now.mono) {
             return Vec::new();
@@ -102,7 +102,7 @@ fn decide(
     };
     match task.desired {
         DesiredState::Running => {}
-        // Its desired state may change to running at any moment.
+        // The task's desired state may change to running at any moment.
         DesiredState::Ready => return PermitDecision::Defer(None),
         DesiredState::Shutdown | DesiredState::Remove => return PermitDecision::Deny,
     }
@@ -117,8 +117,8 @@ fn decide(
     let spec = |other: &Task| cluster.specs.get(other.revision).unwrap_or(own_spec).clone();
     let maybe_running: Vec<(TaskId, MonoTime)> =
         others.iter().filter_map(|t| Some((t.id, permits.may_run_until(t, &spec(t), now.mono)?))).collect();
-    // While this task's permit is valid, no earlier leader can have granted one to another task of
-    // the slot. Only this leader's own grants need to be checked.
+    // While this task's permit is valid, no earlier leader can have granted a permit to another
+    // task of the slot. Only this leader's own grants need to be checked.
     let is_exclusive = request.permit_valid && !maybe_running.iter().any(|(other, _)| permits.is_granted(*other));
     if !is_exclusive {
         if let Some(until) = maybe_running.iter().map(|(_, until)| *until).max() {
@@ -136,8 +136,8 @@ fn decide(
 }
 
 /// Returns true if the task may be running without a permit, because it was created before the
-/// service required one. No timeout stops such a task, so the leader waits until it has ended
-/// or its node is down.
+/// service required permits. No timeout stops such a task, so the leader waits until the task has
+/// ended or its node is down.
 fn may_run_unfenced(task: &Task, spec: &ServiceSpec, cluster: &ClusterState) -> bool {
     let down =
         |node: NodeId| node != cluster.me() && (cluster.members.is_removed(node) || !cluster.members.is_present(node));

@@ -85,7 +85,7 @@ impl VoterSync {
     }
 
     /// Allows changes of the voter set once a majority has reached the baseline. Returns true if a
-    /// change was waiting for this.
+    /// change was waiting for the baseline.
     pub fn check_baseline(&mut self, store: &Store, lease: &mut Lease, now: MonoTime) -> bool {
         let Some(baseline) = &mut self.baseline else { return false };
         // A log whose records have all been superseded disappears from every version vector.

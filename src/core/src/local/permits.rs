@@ -20,7 +20,7 @@ use std::time::Duration;
 const RETRY_INTERVAL: Duration = Duration::from_millis(2_500);
 /// The number of requests sent within the shortest `stop-after-disconnect` time of the local tasks.
 const REQUESTS_PER_TIMEOUT: u32 = 4;
-/// The number of recent requests that are tracked. A response to an older one would be too late
+/// The number of recent requests that are tracked. A response to an older request would be too late
 /// anyway.
 const MAX_TRACKED_REQUESTS: usize = 32;
 
@@ -41,7 +41,7 @@ pub struct PermitClient {
     /// to an earlier request grants the task nothing.
     floors: BTreeMap<TaskId, u64>,
     /// True if the leader has responded to the latest request.
-    answered: bool,
+    has_response: bool,
     next_request_at: Option<MonoTime>,
 }
 
@@ -51,7 +51,8 @@ impl PermitClient {
         self.next_request_at
     }
 
-    /// Returns the leader and a request for it, if one is due or its contents have changed.
+    /// Returns the leader and a request to send to it, if a request is due or the request's
+    /// contents have changed.
     pub fn poll_request(&mut self, cluster: &ClusterState, worker: &mut Worker, now: Now) -> Option<(NodeId, Message)> {
         let Some(disconnect_timeout) = worker.disconnect_timeout() else {
             self.next_request_at = None;
@@ -96,7 +97,7 @@ impl PermitClient {
             self.sent.pop_front();
         }
         self.last_request.clone_from(&requests);
-        self.answered = false;
+        self.has_response = false;
         self.next_request_at = Some(now.mono + RETRY_INTERVAL.min(disconnect_timeout / REQUESTS_PER_TIMEOUT));
         Some((leader, Message::RequestPermits { number, leadership_id: self.leadership_id, requests }))
     }
@@ -126,8 +127,8 @@ impl PermitClient {
         for task in &granted {
             worker.handle_permit(*task, sent_at, now);
         }
-        if number == self.number && !self.answered {
-            self.answered = true;
+        if number == self.number && !self.has_response {
+            self.has_response = true;
             let all_granted =
                 self.last_request.iter().all(|request| request.may_be_running || granted.contains(&request.task));
             // A node that has reported an empty list sends nothing more until the list or the

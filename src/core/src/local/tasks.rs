@@ -58,7 +58,8 @@ impl LocalTasks {
             return;
         };
         if task.node != Some(self.me) {
-            // A later leader that had not seen the assignment to this node has overridden it.
+            // A later leader may have overridden an assignment to this node that it had not
+            // received.
             if self.worker.status(id).is_some() {
                 self.worker.remove_task(id, now);
             }
@@ -133,7 +134,7 @@ impl LocalTasks {
 
     /// Writes a local task's status again if it was deleted or overwritten. A leader deletes a
     /// status that it receives before the task's record. Another node may also have written a
-    /// status for a task that is not its own.
+    /// status for a task that is not assigned to that node.
     pub fn restore_status(&mut self, id: TaskId, store: &Store) {
         if !is_injected(Bug::DeletedStatusNotRewritten)
             && store.status(id).is_none_or(|status| status.node != self.me)
@@ -145,7 +146,7 @@ impl LocalTasks {
     }
 
     /// Queues a running local task's status again if its recorded node ports are out of date.
-    /// Returns true if it did. `targets` are the target ports of the task's service.
+    /// Returns true if the status was queued. `targets` are the target ports of the task's service.
     pub fn refresh_node_ports(&mut self, task: TaskId, targets: &[Target], store: &Store) -> bool {
         let Some(current) = self.worker.status(task).filter(|s| s.phase == TaskPhase::Running) else { return false };
         let recorded = store.status(task).filter(|s| (s.phase, s.attempt) == (current.phase, current.attempt));

@@ -30,7 +30,7 @@ pub struct ServiceView {
     pub spec: Arc<ServiceSpec>,
     /// Docker's `PreviousSpec`.
     pub previous_json: Option<String>,
-    /// The rollout of `service.current`, if there was one.
+    /// The rollout of `service.current`, if any.
     pub rollout: Option<Rollout>,
     /// The number of running tasks, excluding those being stopped and those on nodes that are down.
     pub running: u32,
@@ -67,11 +67,11 @@ pub struct RevisionView {
     /// True if the latest rollback moved away from this revision. Earlier rollbacks are not
     /// recorded.
     pub rolled_back_from: bool,
-    /// True if an active or paused rollout started from this revision and its tasks still run. It
-    /// is therefore a safe rollback target.
+    /// True if an active or paused rollout started from this revision and its tasks still run. The
+    /// revision is therefore a safe rollback target.
     pub fallback: bool,
-    /// True if the current revision directly replaced this one. After a rollback, that need not be
-    /// the preceding entry. Earlier replacements are not recorded.
+    /// True if the current revision directly replaced this one. After a rollback, the replaced
+    /// revision need not be the preceding entry. Earlier replacements are not recorded.
     pub replaced: bool,
 }
 
@@ -146,8 +146,8 @@ pub struct HealthView {
     /// The factor by which this node slows its probes because its own health is poor (Lifeguard's
     /// local health multiplier).
     pub local_health_multiplier: u32,
-    /// For each other node that is not down, the number of this generation's writes that it has not
-    /// acknowledged.
+    /// For each other node that is not down, the number of this generation's writes that the node
+    /// has not acknowledged.
     pub replication_lags: Vec<(NodeId, u32)>,
 }
 
@@ -173,9 +173,9 @@ pub struct ClusterView {
     pub voters: Vec<NodeId>,
     /// The epoch of the voter set. Only `peer cluster recover` increases it.
     pub voter_set_epoch: u32,
-    /// The leader and its term, if this node knows of one.
+    /// The leader and its term, if known to this node.
     pub leader: Option<(NodeId, Term)>,
-    /// Since when that node has been the leader.
+    /// Since when `leader` has held the lease.
     pub leader_since: Option<StartTime>,
     /// True if this node considers a majority of the voters alive.
     pub has_quorum: bool,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The normal interval between anti-entropy rounds, each with one random live node.
 const INTERVAL: Duration = Duration::from_millis(1_000);
-/// The interval on an idle node. It is safe to be slow: a node with new records is not idle and
+/// The interval on an idle node. A long interval is safe: a node with new records is not idle and
 /// starts rounds itself, and each node runs about ten rounds after the last change before it
 /// becomes idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -103,7 +103,7 @@ impl AntiEntropy {
     }
 
     /// Starts a round with a node that has just come up. In a large cluster only a few random nodes
-    /// do so, and each is rate limited.
+    /// start such a round, and each limits the rate of these rounds.
     pub fn node_up(&mut self, node: NodeId, store: &mut Store, members: &Members, rng: &mut ChaCha8Rng, now: MonoTime) {
         // The node may have restarted from an older disk, so its earlier acknowledgements are no
         // longer valid.

@@ -54,9 +54,9 @@ pub fn drop_forged_records(
     let (log, last) = LogId::from_seq(cluster.me(), cluster.store.own_seq());
     let count = records.len();
     records.retain(|record| record.position().0 != log || record.position().1 <= last);
-    let claimed = up_to.filter(|up_to| up_to.get(&log).is_some_and(|number| *number > last));
-    let is_claimed = claimed.is_some_and(|up_to| up_to.remove(&log).is_some());
-    if records.len() < count || is_claimed {
+    let forged_vector = up_to.filter(|up_to| up_to.get(&log).is_some_and(|number| *number > last));
+    let has_forged_entry = forged_vector.is_some_and(|up_to| up_to.remove(&log).is_some());
+    if records.len() < count || has_forged_entry {
         let text =
             format!("rejected data from node {from}: it contains writes in this node's name that this node never made");
         outbox.warn(text);

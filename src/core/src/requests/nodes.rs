@@ -50,8 +50,9 @@ pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<Validat
 /// cluster permanently without a leader. This also applies to a voter that is down, because it may
 /// come back while the other failed voters do not.
 ///
-/// With two voters, neither can be removed: the leader is about to drop one of them and could
-/// stall at that moment. A sole voter can be removed, because another node inherits its vote.
+/// With two voters, neither can be removed: the leader is about to shrink the voter set to one
+/// voter and could stall during that change. A sole voter can be removed, because another node
+/// inherits its vote.
 pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
     let voter_set = cluster.lease.voter_set();
     let voters = voter_set.voters.len();

@@ -38,7 +38,7 @@ struct PendingWrite {
     /// When a majority of the voters must have responded to the ping. `None` if no ping is
     /// outstanding.
     ping_deadline: Option<MonoTime>,
-    /// When the write became durable on this node. It is sent to the voters only after that.
+    /// When the write became durable on this node. Only a durable write is sent to the voters.
     durable_at: Option<MonoTime>,
     /// How long to wait for the voters after `durable_at`.
     quorum_timeout: Duration,
@@ -164,9 +164,9 @@ fn is_on_majority(seq: u64, cluster: &ClusterState) -> bool {
     voter_set.is_majority(voter_set.voters.iter().filter(has_write))
 }
 
-/// Returns an error if a concurrent write from another node has replaced this one before the
-/// reply. The later write wins completely. The losing client gets the error that it would have
-/// received if the other write had come first.
+/// Returns an error if a concurrent write from another node has replaced `write` before the reply.
+/// The later write wins completely. The losing client gets the error that it would have received if
+/// the other write had come first.
 fn concurrent_write_error(write: &AppliedWrite, cluster: &ClusterState) -> Option<RequestError> {
     let kind = write.kind?;
     let latest = cluster.store.record(&write.key)?;
@@ -175,7 +175,7 @@ fn concurrent_write_error(write: &AppliedWrite, cluster: &ClusterState) -> Optio
     }
     match &latest.value {
         None if kind == WriteKind::Remove => None,
-        // The other write was based on this one, so there is no conflict.
+        // The other write was based on this write, so there is no conflict.
         Some(Value::Service(service)) if service.previous.is_some() && service.previous == write.revision => None,
         Some(Value::Service(service)) if kind == WriteKind::Create => {
             Some(RequestError::already_exists(ResourceKind::Service, &service.name))

@@ -54,10 +54,10 @@ impl QuorumProbe {
     }
 
     /// Pings each new voter set once, as soon as it is reachable, so that the first write already
-    /// has a good timeout. Returns true if it sent pings.
+    /// has a good timeout. Returns true if pings were sent.
     ///
     /// The measurement can only lower the estimate, because a lost ping would inflate it. Large
-    /// clusters skip it, because all nodes would ping the same few voters at once.
+    /// clusters skip the measurement, because all nodes would ping the same few voters at once.
     pub fn measure(&mut self, members: &mut Members, voter_set: &VoterSet, now: MonoTime) -> bool {
         let current = Some(voter_set.id);
         let is_new = self.measured_voter_set != current;

@@ -51,8 +51,8 @@ impl<'a> ServiceValidator<'a> {
         self.check_references(&spec, None)?;
         let ports = assign_ports(id, &spec.ports, &[], self.store, self.members)?;
         // A removed service of the same name had the same id, and its last tasks may still need its
-        // revisions. Those are recognized by their timestamps, so the new service must be newer
-        // than all of them.
+        // revisions. These revisions are recognized by their timestamps, so the new service must be
+        // newer than all of them.
         let last = self.store.revisions(id).map(|r| r.id.hlc.wall()).max();
         let created = last.map_or(now.wall, |last| now.wall.max(WallTime(last.0 + 1)));
         let revision = self.new_revision(id, Now { wall: created, ..now });
@@ -103,7 +103,7 @@ impl<'a> ServiceValidator<'a> {
         let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
         let paused_or_rolled_back = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
         // A paused update never completed, so the rollback target is the revision that ran before
-        // it.
+        // that update.
         let last_working = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
         let last_working = last_working.filter(|from| self.store.revision(id, *from).is_some());
         // Unlike in Swarm, an update that changes nothing keeps the rollback target.
@@ -131,7 +131,7 @@ impl<'a> ServiceValidator<'a> {
         Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings))
     }
 
-    /// Validates a return to the revision `to`, or to the previous one.
+    /// Validates a return to the revision `to`, or to the previous revision.
     pub fn roll_back(
         &mut self,
         id: ServiceId,
@@ -289,8 +289,8 @@ fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<Warning>), RequestError> {
     Ok((spec, warnings))
 }
 
-/// Rejects an image whose repository name contains uppercase letters. No engine can pull it, and
-/// the error would otherwise appear only when a task starts.
+/// Rejects an image whose repository name contains uppercase letters. No engine can pull such an
+/// image, and the error would otherwise appear only when a task starts.
 pub fn check_image(image: &str) -> Result<(), RequestError> {
     let repository = ImageRef::parse(image).repository();
     if repository.chars().any(char::is_uppercase) {

@@ -22,8 +22,8 @@ const RESEND_AFTER: Duration = Duration::from_millis(250);
 /// How long to wait for a node whose agent stopped gracefully. Its kernel keeps routing with the
 /// old rules, and a restarting agent may return in time to apply the change.
 const RESTART_WINDOW: Duration = Duration::from_secs(10);
-/// The maximum number of unanswered confirmation requests from other nodes. Dropping one is safe,
-/// because the sender repeats it.
+/// The maximum number of pending confirmation requests from other nodes. Dropping a request is
+/// safe, because the sender repeats it.
 pub const MAX_PENDING_CONFIRMATIONS: usize = 10_000;
 
 /// Deregistrations of local tasks, and confirmation requests from other nodes.
@@ -58,7 +58,7 @@ impl Deregistrations {
         self.local.values().map(|entry| entry.resend_at).min()
     }
 
-    /// Returns the number of unanswered requests from other nodes.
+    /// Returns the number of pending confirmation requests from other nodes.
     pub fn pending_confirmations(&self) -> usize {
         self.remote_requests.len()
     }
@@ -98,8 +98,8 @@ impl Deregistrations {
         let mut requests: BTreeMap<(NodeId, LogId), u32> = BTreeMap::new();
         for (task, deregistration) in self.local.iter_mut().filter(|(_, entry)| entry.resend_at <= now.mono) {
             deregistration.resend_at = now.mono + RESEND_AFTER;
-            // Use the record's latest version. A node that has it may have dropped the log of the
-            // older version.
+            // Use the record's latest version. A node that has that version may have dropped the
+            // log of the older version.
             if let Some(record) = store.record(&Key::Task(*task)) {
                 (deregistration.author, deregistration.seq) = (record.stamp.author, record.seq);
             }

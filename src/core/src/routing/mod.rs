@@ -27,7 +27,7 @@ pub struct Routes {
     me: NodeId,
     router: Router,
     /// The tasks that can appear in the table: all local tasks, and remote tasks that are routable.
-    /// Changes to other tasks do not affect it.
+    /// Changes to other tasks do not affect the table.
     tasks: BTreeSet<(ServiceId, TaskId)>,
     service_of: BTreeMap<TaskId, ServiceId>,
     dirty: BTreeSet<ServiceId>,
@@ -122,8 +122,9 @@ impl Routes {
         self.applied = self.applied.max(version);
     }
 
-    /// Recomputes the outdated routes and publishes the table if it changed. Returns true if it
-    /// published a table or queued a task status. Also allocates the node ports of local tasks.
+    /// Recomputes the outdated routes and publishes the table if it changed. Returns true if a
+    /// table was published or a task status was queued. Also allocates the node ports of local
+    /// tasks.
     pub fn publish(
         &mut self,
         store: &Store,
@@ -173,7 +174,7 @@ impl Routes {
     }
 
     /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different
-    /// services, and make the later service unreachable there.
+    /// services, and make the later service unreachable on that port.
     fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
         let port_conflicts = self.router.conflicts();
         if self.port_conflicts == *port_conflicts {

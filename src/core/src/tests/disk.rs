@@ -60,7 +60,7 @@ fn failed_disk_write_is_retried_before_reply() {
     assert_eq!(node.core.query().cluster().disk_error, None);
 }
 
-/// Regression: the first start used two writes, and a power failure lost the one with the join
+/// Regression: the first start used two writes, and a power failure lost the write with the join
 /// secret.
 #[test]
 fn first_boot_is_persisted_atomically() {

@@ -3,7 +3,7 @@
 use super::*;
 
 /// A node port must be in the local route table before the task is reported as running, so that
-/// other nodes never find it closed.
+/// other nodes never find the port closed.
 #[test]
 fn node_port_is_routed_before_task_is_reported_running() {
     let mut node = SingleNode::new_leader();
@@ -48,7 +48,7 @@ fn node_port_is_routed_before_task_is_reported_running() {
     assert!(peer_model::limits::NODE_PORT_RANGE.contains(&node_port.port));
 }
 
-/// Regression: such a port was accepted but never served.
+/// Regression: an unsupported port was accepted but never served.
 #[test]
 fn unsupported_port_is_rejected_but_stored_spec_still_parses() {
     let mut node = SingleNode::new_leader();
@@ -110,15 +110,15 @@ fn service_with_port_conflict_gets_warning_and_stays_updatable() {
 
     let revision = node.core.cluster.store.service(later).unwrap().current;
     let spec = node.core.cluster.store.revision(later, revision).unwrap().spec_json.replace("9902", "9901");
-    let mut change = |spec_json: &str| {
+    let mut update = |spec_json: &str| {
         node.request(Request::UpdateService { id: later, version: None, spec_json: spec_json.into(), auth: None })
             .unwrap()
     };
     assert_eq!(
-        change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings,
+        update(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings,
         [io::Warning::new(io::WarningCode::PortConflict, warning)]
     );
-    assert!(change(&spec.replace("9901", "9903")).warnings.is_empty());
+    assert!(update(&spec.replace("9901", "9903")).warnings.is_empty());
     assert!(node.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
 }
 

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Members ban a removed node immediately, so it rarely receives the removal record and must act on
-/// the rejection. Regression: its containers kept running unmanaged.
+/// Members ban a removed node immediately, so that node rarely receives the removal record and must
+/// act on the rejection. Regression: its containers kept running unmanaged.
 #[test]
 fn node_rejected_as_removed_stops_containers_and_exits() {
     let mut node = SingleNode::new_leader();
@@ -57,8 +57,8 @@ fn voter_removal_fails_with_two_voters_and_succeeds_with_one() {
     assert!(crate::requests::check_voter_removal(other, &node.core.cluster).is_ok());
 }
 
-/// Regression (swarm, seed 893897484359, S3): another node removed this one, and the resulting
-/// rejections were counted as acknowledgements of its write.
+/// Regression (swarm, seed 893897484359, S3): another node removed this node, and the resulting
+/// rejections were counted as acknowledgements of this node's write.
 #[test]
 fn rejection_as_removed_does_not_acknowledge_write() {
     let mut node = SingleNode::new_leader();

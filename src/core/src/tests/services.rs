@@ -25,7 +25,7 @@ fn recreated_service_has_no_history() {
     assert_eq!(node.core.query().revisions(service).len(), 1);
 }
 
-/// Regression: after two failed updates, a rollback returned to the first failed one.
+/// Regression: after two failed updates, a rollback returned to the first failed revision.
 #[test]
 fn rollback_target_skips_paused_updates() {
     let mut node = SingleNode::new_leader();
@@ -86,8 +86,8 @@ fn image_with_uppercase_repository_is_rejected() {
     assert!(!is_valid("Web:1") && !is_valid("UPPER/case:1") && !is_valid("registry.example/Shop/web"));
 }
 
-/// A crash must not leave some services with the new object and others with the old one, or leave
-/// the new object unused.
+/// A crash must not leave some services with the new object and others with the old object, or
+/// leave the new object unused.
 #[test]
 fn object_rotation_updates_all_services_atomically() {
     let mut node = SingleNode::new_leader();

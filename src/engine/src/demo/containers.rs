@@ -129,8 +129,8 @@ impl ContainerStore {
         let reference = &plan.spec.container.image;
         let image = Image::find(reference).map_err(|_| refused(format!("No such image: {reference}")))?;
         // Networks are ignored, because all containers can reach each other on loopback.
-        for planned in &plan.files {
-            planned.bytes().map_err(refused)?;
+        for resolved in &plan.files {
+            resolved.bytes().map_err(refused)?;
         }
         let created = self.with_containers(|containers| {
             if let Some(existing) = containers.get(&plan.name) {
@@ -294,8 +294,8 @@ impl ContainerStore {
     /// Returns the contents of the secret or config mounted at `target` in the task's container.
     pub fn file(&self, task: TaskId, target: &str) -> Option<Vec<u8>> {
         let content = |container: &Container| {
-            let planned = container.plan.files.iter().find(|planned| planned.file.target == target)?;
-            planned.bytes().ok().map(<[u8]>::to_vec)
+            let resolved = container.plan.files.iter().find(|resolved| resolved.file.target == target)?;
+            resolved.bytes().ok().map(<[u8]>::to_vec)
         };
         self.with_containers(|containers| containers.values().filter(|c| c.plan.task == task).find_map(content))
     }

@@ -8,7 +8,7 @@ use bollard::models::{
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE, LABEL_TASK, OpError,
 };
-use peer_model::object::PlannedNetwork;
+use peer_model::object::ResolvedNetwork;
 use peer_model::spec::devices::{Device, Gpus};
 use peer_model::spec::{ContainerSpec, HOST_NETWORK, Healthcheck, Mount, MountKind, PublishedPort, Resources};
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ fn networking(plan: &ContainerPlan) -> Option<NetworkingConfig> {
 }
 
 /// Returns the settings for connecting a container to `network`.
-pub(super) fn endpoint(network: &PlannedNetwork) -> EndpointSettings {
+pub(super) fn endpoint(network: &ResolvedNetwork) -> EndpointSettings {
     EndpointSettings { aliases: non_empty(network.aliases.clone()), ..Default::default() }
 }
 
@@ -234,9 +234,9 @@ mod tests {
         texts.iter().map(|t| (*t).to_owned()).collect()
     }
 
-    fn network(name: &str, aliases: &[&str]) -> PlannedNetwork {
+    fn network(name: &str, aliases: &[&str]) -> ResolvedNetwork {
         let id = ObjectId::from_u128(9);
-        PlannedNetwork { id, name: name.to_owned(), spec_json: Some("{}".to_owned()), aliases: strings(aliases) }
+        ResolvedNetwork { id, name: name.to_owned(), spec_json: Some("{}".to_owned()), aliases: strings(aliases) }
     }
 
     fn full_plan() -> ContainerPlan {

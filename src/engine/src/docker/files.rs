@@ -10,7 +10,7 @@
 use super::refused;
 use bollard::models::{Mount, MountType};
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
-use peer_model::object::{FileRef, PlannedFile};
+use peer_model::object::{FileRef, ResolvedFile};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -73,7 +73,7 @@ impl MountedFiles {
             return Ok(Vec::new());
         }
         let dir = self.create_container_dir(owner, &plan.name).map_err(refused)?;
-        let written = plan.files.iter().enumerate().map(|(number, file)| write_planned_file(&dir, number, file));
+        let written = plan.files.iter().enumerate().map(|(number, file)| write_resolved_file(&dir, number, file));
         let mounts: Result<Vec<Mount>, OpError> = written.collect();
         mounts.inspect_err(|_| self.remove(owner, &plan.name))
     }
@@ -179,9 +179,9 @@ fn ensure_private_dir(parent: &Path, base: &Path, user: u32) -> Result<(), Unusa
     Ok(())
 }
 
-fn write_planned_file(dir: &Path, number: usize, planned: &PlannedFile) -> Result<Mount, OpError> {
-    let file = &planned.file;
-    let bytes = planned.bytes().map_err(refused)?;
+fn write_resolved_file(dir: &Path, number: usize, resolved: &ResolvedFile) -> Result<Mount, OpError> {
+    let file = &resolved.file;
+    let bytes = resolved.bytes().map_err(refused)?;
     let path = dir.join(number.to_string());
     write(&path, bytes, file.uid, file.gid, file.mode)
         .map_err(|error| refused(MountError::Write { file: Box::new(file.clone()), error }))?;
@@ -218,7 +218,7 @@ mod tests {
     use peer_model::ids::ObjectId;
     use peer_model::object::{FileContent, ObjectKind};
 
-    fn planned(content: FileContent) -> PlannedFile {
+    fn resolved(content: FileContent) -> ResolvedFile {
         let user = rustix::process::geteuid().as_raw();
         let group = rustix::process::getegid().as_raw();
         let file = FileRef {
@@ -230,13 +230,13 @@ mod tests {
             gid: group,
             mode: 0o440,
         };
-        PlannedFile { file, content, is_template: false }
+        ResolvedFile { file, content, is_template: false }
     }
 
     #[test]
     fn file_has_requested_mode_and_read_only_mount() {
         let dir = tempfile::tempdir().unwrap();
-        let mount = write_planned_file(dir.path(), 0, &planned(FileContent::Plain(b"hush".to_vec()))).unwrap();
+        let mount = write_resolved_file(dir.path(), 0, &resolved(FileContent::Plain(b"hush".to_vec()))).unwrap();
         let path = dir.path().join("0");
         assert_eq!(fs::read(&path).unwrap(), b"hush");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o440);
@@ -266,15 +266,16 @@ mod tests {
     #[test]
     fn sealed_or_removed_secret_is_not_mounted() {
         let dir = tempfile::tempdir().unwrap();
-        let removed_error = write_planned_file(dir.path(), 0, &planned(FileContent::Removed)).unwrap_err().to_string();
+        let removed_error =
+            write_resolved_file(dir.path(), 0, &resolved(FileContent::Removed)).unwrap_err().to_string();
         assert_eq!(removed_error, "secret token was removed");
         let template_error =
-            write_planned_file(dir.path(), 0, &planned(FileContent::TemplateError("no secret x".into())))
+            write_resolved_file(dir.path(), 0, &resolved(FileContent::TemplateError("no secret x".into())))
                 .unwrap_err()
                 .to_string();
         assert_eq!(template_error, "failed to expand the template in secret token: no secret x");
         assert!(
-            write_planned_file(dir.path(), 0, &planned(FileContent::Encrypted(vec![1])))
+            write_resolved_file(dir.path(), 0, &resolved(FileContent::Encrypted(vec![1])))
                 .unwrap_err()
                 .to_string()
                 .contains("decrypted")

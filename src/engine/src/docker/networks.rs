@@ -11,7 +11,7 @@ use bollard::models::{
 use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder};
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError};
 use peer_model::ids::ClusterId;
-use peer_model::object::PlannedNetwork;
+use peer_model::object::ResolvedNetwork;
 use serde::Deserialize;
 use std::collections::HashMap;
 use std::sync::{Mutex as StdMutex, PoisonError};
@@ -63,7 +63,7 @@ impl Bridges {
     }
 
     /// Creates the missing networks. They are not removed while the returned guard exists.
-    pub async fn ensure(&self, networks: &[PlannedNetwork]) -> Result<NetworkGuard, OpError> {
+    pub async fn ensure(&self, networks: &[ResolvedNetwork]) -> Result<NetworkGuard, OpError> {
         self.engine.reserve_networks(self.owner, networks).await
     }
 
@@ -78,7 +78,7 @@ impl DockerEngine {
     pub(super) async fn reserve_networks(
         &self,
         owner: ContainerOwner,
-        networks: &[PlannedNetwork],
+        networks: &[ResolvedNetwork],
     ) -> Result<NetworkGuard, OpError> {
         let names: Vec<String> = networks.iter().map(|network| network.name.clone()).collect();
         self.inner.networks.names.lock().unwrap_or_else(PoisonError::into_inner).extend(names.iter().cloned());
@@ -92,7 +92,7 @@ impl DockerEngine {
         Ok(guard)
     }
 
-    async fn ensure_network(&self, owner: ContainerOwner, network: &PlannedNetwork) -> Result<(), OpError> {
+    async fn ensure_network(&self, owner: ContainerOwner, network: &ResolvedNetwork) -> Result<(), OpError> {
         let Some(spec) = &network.spec_json else {
             return Err(refused(format!("network {} was removed", network.name)));
         };
@@ -225,7 +225,7 @@ const LABEL_SETTINGS: &str = "peer.network.settings";
 pub const MTU: &str = "com.docker.network.driver.mtu";
 
 /// Builds the request that creates the bridge for `network`.
-fn request(cluster: ClusterId, network: &PlannedNetwork, spec: &str) -> Result<NetworkCreateRequest, OpError> {
+fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Result<NetworkCreateRequest, OpError> {
     let bridge_spec: BridgeSpec = serde_json::from_str(spec)
         .map_err(|error| refused(format!("network {}: cannot parse its spec: {error}", network.name)))?;
     let mut labels = bridge_spec.labels.unwrap_or_default();
@@ -263,7 +263,7 @@ mod tests {
 
     fn sent(spec: &str) -> Value {
         let id = ObjectId::from_u128(9);
-        let network = PlannedNetwork { id, name: "st_front".into(), spec_json: None, aliases: Vec::new() };
+        let network = ResolvedNetwork { id, name: "st_front".into(), spec_json: None, aliases: Vec::new() };
         serde_json::to_value(request(ClusterId::from_u128(7), &network, spec).unwrap()).unwrap()
     }
 

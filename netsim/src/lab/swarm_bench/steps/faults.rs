@@ -118,8 +118,8 @@ pub fn leader_crash(cluster: &Cluster) -> Result<Vec<Sample>> {
     lose_leader(cluster, false, leader_metrics)
 }
 
-/// Fails the leader and measures three times: until another manager accepts a change, until that
-/// change is applied, and until the leader's tasks run elsewhere.
+/// Fails the leader and measures three durations: until another manager accepts a change, until
+/// that change is applied, and until the leader's tasks run elsewhere.
 fn lose_leader(cluster: &Cluster, power_cut: bool, leader_metrics: [Metric; 3]) -> Result<Vec<Sample>> {
     cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
@@ -128,12 +128,13 @@ fn lose_leader(cluster: &Cluster, power_cut: bool, leader_metrics: [Metric; 3]) 
     let others = cluster.managers_except(leader);
     match power_cut {
         true => cluster.lab.set_link(leader, false)?,
-        // Kill it before the first attempt. Otherwise it could accept the change and then lose it.
+        // Kill the leader before the first write attempt. Otherwise the leader could accept the
+        // change and then lose it.
         false => kill_node(cluster.lab, leader)?,
     }
     let started_at = Instant::now();
-    // After a simulated power cut, the node's processes must still be killed. That takes time, so
-    // do it in parallel with the write attempts.
+    // After a simulated power cut, the node's processes must still be killed. Killing them takes
+    // time, so it runs in parallel with the write attempts.
     let accepted_after = std::thread::scope(|scope| {
         let killer = scope.spawn(|| if power_cut { kill_node(cluster.lab, leader) } else { Ok(()) });
         let accepted_after = cluster.wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2);

@@ -75,7 +75,8 @@ fn start_load(targets: Vec<SocketAddr>) -> Result<Load> {
 
 /// Counts failed requests during a rolling update and during a drain.
 pub fn requests(cluster: &Cluster) -> Result<Vec<Sample>> {
-    // Swarm's ingress mesh needs the `ip_vs` kernel module. Without it the port never responds.
+    // Swarm's ingress mesh needs the `ip_vs` kernel module. Without the module, the port never
+    // responds.
     let publish_mode = match cluster.orchestrator {
         Orchestrator::Swarm => "host",
         Orchestrator::Peer => "ingress",
