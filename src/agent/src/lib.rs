@@ -616,11 +616,11 @@ impl EventLoop {
             NetEvent::LinkLost { node } => self.handle_event(Event::LinkLost { node }),
             NetEvent::PortClosed { node } => self.handle_event(Event::AgentStopped { node }),
             NetEvent::Tunnel { from, send, recv } => self.dispatch_stream(from, send, recv),
-            NetEvent::Refused { by, removed: true, reason } => {
+            NetEvent::Rejected { by, removed: true, reason } => {
                 tracing::warn!(%by, "a peer rejected this node as removed from the cluster: {reason}");
                 self.handle_event(Event::RejectedAsRemoved { by });
             }
-            NetEvent::Refused { by, removed: false, reason } => {
+            NetEvent::Rejected { by, removed: false, reason } => {
                 tracing::warn!(%by, reason, "a peer rejected the connection")
             }
         }

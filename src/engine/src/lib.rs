@@ -3,13 +3,31 @@
 //! - [`docker`] drives a Docker Engine over its Unix socket.
 //! - [`demo`] simulates an engine in this process.
 //! - `runner` executes the core's operations and reports the results as events.
-//! - `watch` keeps the core's view of the containers current. Lists are authoritative, and events
-//!   only trigger a new list.
+//! - `watch` keeps the core's view of the containers current. Lists are authoritative, and change
+//!   notifications only trigger a new list.
 //! - `readiness` probes the port of a container that has no health check.
 //! - [`logs`] defines requests for container logs and their lines.
 //!
 //! This code is independent of services, slots and policies. It never modifies a container that
 //! lacks any of the owner's labels.
+//!
+//! # Terms
+//!
+//! - **Engine**: the program that runs containers. A **driver** implements [`Engine`] for one kind
+//!   of engine.
+//! - **Core**: the agent's sans-IO state machine, which requests **operations** such as pull,
+//!   create, start and stop.
+//! - **Owner**: the cluster and node that a container belongs to. The container's **ownership
+//!   labels** record the owner, the task and the attempt.
+//! - **Attempt**: the number of one of a task's successive containers, starting at 0.
+//! - **Plan**: the core's description of a container to create.
+//! - **List**: one query for all containers of an owner, or the result of that query.
+//! - **Change notification**: a signal from the driver that a container may have changed. The
+//!   notification contains no details.
+//! - **Probe**: repeated TCP connection attempts to a container's port. A **ping** checks the
+//!   engine itself.
+//! - **Refused**: the engine responded with an error. In contrast, an **unreachable** engine did
+//!   not respond, so the outcome of the operation is unknown.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 

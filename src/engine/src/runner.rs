@@ -1,5 +1,5 @@
-//! Executor of the core's engine operations. They run concurrently, each with a timeout, and never
-//! block the agent's loop.
+//! Executor of the core's engine operations. Operations run concurrently, each with a timeout, and
+//! never block the agent's loop.
 //!
 //! The core relies on one ordering guarantee: an `Observed` event that follows an operation's
 //! `Done` event reflects that operation. See `Shared::complete` and the `watch` module.
@@ -30,8 +30,8 @@ const MAX_CONCURRENT_PROBES: usize = 256;
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Handle for submitting operations to the runner. Dropping it does not abort them. Cancelling the
-/// token passed to [`spawn`] does.
+/// Handle for submitting operations to the runner. Dropping the handle does not abort the
+/// operations. To abort them, cancel the token passed to [`spawn`].
 #[derive(Clone)]
 pub struct EngineHandle {
     queue: mpsc::UnboundedSender<(OpId, EngineOp, Span)>,
@@ -83,9 +83,10 @@ pub(super) struct Shared<E> {
     /// The channel to the agent's loop.
     pub events: mpsc::Sender<EngineEvent>,
     /// The number of completed operations that may have changed a container. The lock is held while
-    /// sending `Done` or `Observed`, which orders the two.
+    /// sending `Done` or `Observed`, which orders those events.
     pub completed_ops: Mutex<u64>,
-    /// Notified when an operation times out or cannot reach the engine. The watcher then pings it.
+    /// Notified when an operation times out or cannot reach the engine. The watcher then pings the
+    /// engine.
     pub check_needed: Notify,
     /// Notified when a start completes, so that the watcher promptly reports the running container.
     pub started: Notify,
@@ -94,12 +95,13 @@ pub(super) struct Shared<E> {
 }
 
 impl<E: Engine> Shared<E> {
-    /// Returns why the engine is unreachable, or `None` if the watcher considers it up.
+    /// Returns why the engine is unreachable, or `None` if the watcher considers the engine
+    /// reachable.
     pub fn down_reason(&self) -> Option<String> {
         self.down_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Marks the engine as unreachable, or as up if `reason` is `None`.
+    /// Marks the engine as unreachable, or as reachable if `reason` is `None`.
     pub fn set_down(&self, reason: Option<String>) {
         *self.down_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
     }

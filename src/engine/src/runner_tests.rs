@@ -25,7 +25,7 @@ enum Mode {
 #[derive(Clone)]
 struct FakeEngine {
     mode: Arc<watch::Sender<Mode>>,
-    hints: Arc<watch::Sender<u64>>,
+    change_notifications: Arc<watch::Sender<u64>>,
     names: Arc<Mutex<BTreeSet<String>>>,
     list_times: Arc<Mutex<Vec<Instant>>>,
     list_latency: Arc<Mutex<Duration>>,
@@ -35,7 +35,7 @@ impl FakeEngine {
     fn new() -> Self {
         Self {
             mode: Arc::new(watch::Sender::new(Mode::Up)),
-            hints: Arc::new(watch::Sender::new(0)),
+            change_notifications: Arc::new(watch::Sender::new(0)),
             names: Arc::default(),
             list_times: Arc::default(),
             list_latency: Arc::default(),
@@ -49,7 +49,7 @@ impl FakeEngine {
     }
 
     fn notify_change(&self) {
-        self.hints.send_modify(|n| *n += 1);
+        self.change_notifications.send_modify(|n| *n += 1);
     }
 
     fn list_count(&self) -> usize {
@@ -73,7 +73,7 @@ impl Engine for FakeEngine {
                 self.names.lock().unwrap().insert(name);
             }
             EngineOp::Stop { grace, .. } => sleep(grace).await,
-            EngineOp::Probe { .. } => return Err(OpError::TimedOut("no port".to_owned())),
+            EngineOp::Probe { .. } => return Err(OpError::TimedOut("the port accepted no connection".to_owned())),
             _ => {}
         }
         Ok(())
@@ -90,10 +90,10 @@ impl Engine for FakeEngine {
     }
 
     fn changes(&self, _: ContainerOwner) -> ChangeStream {
-        let receivers = (self.hints.subscribe(), self.mode.subscribe());
-        stream::unfold(receivers, |(mut hints, mut mode)| async {
+        let receivers = (self.change_notifications.subscribe(), self.mode.subscribe());
+        stream::unfold(receivers, |(mut change_notifications, mut mode)| async {
             tokio::select! {
-                _ = hints.changed() => Some((Ok(()), (hints, mode))),
+                _ = change_notifications.changed() => Some((Ok(()), (change_notifications, mode))),
                 _ = async { mode.wait_for(|mode| *mode == Mode::Down).await.map(drop) } => None,
             }
         })
@@ -247,7 +247,7 @@ async fn burst_of_changes_triggers_one_list() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_triggers_immediate_rate_limited_list() {
+async fn first_start_triggers_list_immediately_and_later_starts_are_rate_limited() {
     let mut harness = Harness::new();
     harness.expect_up().await;
     sleep(Duration::from_secs(1)).await;
@@ -344,7 +344,7 @@ async fn probe_timeout_is_not_reported_as_unreachable() {
     harness.expect_up().await;
     let probe = EngineOp::Probe { name: "a".to_owned(), port: 1, timeout: Duration::from_secs(1) };
     harness.handle.submit(OpId(1), probe);
-    assert_eq!(harness.wait_for_result(1).await, Err(OpError::TimedOut("no port".to_owned())));
+    assert_eq!(harness.wait_for_result(1).await, Err(OpError::TimedOut("the port accepted no connection".to_owned())));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,8 +1,9 @@
 //! Watcher that keeps the core's view of the engine and its containers current.
 //!
-//! It is level-triggered: an event only triggers a new list, and a periodic list covers lost
-//! events. An engine that hangs, restarts or disappears is reported once as unreachable, and is
-//! then polled. When it recovers, the watcher sends `Reachable` immediately followed by `Observed`.
+//! The watcher is level-triggered: a change notification only triggers a new list, and a periodic
+//! list covers lost notifications. An engine that hangs, restarts or disappears is reported once as
+//! unreachable, and is then polled. When the engine recovers, the watcher sends `Reachable`
+//! immediately followed by `Observed`.
 
 use super::runner::Shared;
 use super::{ChangeStream, Engine};
@@ -17,13 +18,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the second ping. It is longer, so that a slow engine on a busy machine does not get
-/// its tasks rescheduled. A refused connection still fails immediately.
+/// Timeout for the second ping. This timeout is longer, so that tasks are not rescheduled merely
+/// because the engine is slow on a busy machine. A refused connection still fails immediately.
 const SECOND_PING_TIMEOUT: Duration = Duration::from_secs(6);
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum delay between a change notification and the list. It grows with the duration of a list,
-/// so that listing remains a small part of the engine's load.
+/// Minimum delay between a change notification and the list. The delay grows with the duration of a
+/// list, so that listing remains a small part of the engine's load.
 const MIN_DEBOUNCE: Duration = Duration::from_millis(25);
 const MAX_DEBOUNCE: Duration = Duration::from_millis(500);
 /// A completed start triggers a list no sooner than this after the previous list began. This limits
@@ -31,8 +32,8 @@ const MAX_DEBOUNCE: Duration = Duration::from_millis(500);
 const MIN_LIST_GAP_AFTER_START: Duration = Duration::from_millis(100);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// How many lists may be discarded as stale before the watcher blocks operation results while it
-/// lists.
+/// How many lists may be discarded as stale before the watcher holds back operation results for the
+/// duration of a list.
 const OPTIMISTIC_LIST_ATTEMPTS: u32 = 2;
 
 /// Lists the containers and monitors the reachability of one engine.
@@ -123,9 +124,9 @@ impl<E: Engine> Watcher<E> {
                     list_at = Instant::now() + LIST_INTERVAL;
                     self.publish_with_retry().await
                 }
-                hint = changes.next() => {
+                notification = changes.next() => {
                     list_at = list_at.min(Instant::now() + debounce);
-                    if matches!(hint, Some(Ok(()))) {
+                    if matches!(notification, Some(Ok(()))) {
                         resubscribe_backoff = INITIAL_BACKOFF;
                         Ok(())
                     } else {
@@ -155,8 +156,8 @@ impl<E: Engine> Watcher<E> {
         }
     }
 
-    /// Resubscribes after `backoff`. The new stream starts with a notification, which covers any
-    /// missed events.
+    /// Resubscribes after `backoff`. The new stream starts with a change notification, which covers
+    /// any missed changes.
     fn resubscribe(&self, backoff: Duration) -> ChangeStream {
         let shared = self.shared.clone();
         let opened = async move {

@@ -1,8 +1,8 @@
 //! Adapter around one foca instance.
 //!
 //! Every call returns its effects, so nothing is buffered between calls. foca does not expose its
-//! timer token or the local incarnation. The adapter reads them from the timers and packets that
-//! foca produces.
+//! timer token or the local incarnation. The adapter reads both values from the timers and packets
+//! that foca produces.
 
 use super::Config;
 use super::identity::{Identity, Member, PacketCodec, Timer, peek_incarnation};
@@ -112,7 +112,7 @@ impl FocaAdapter {
         self.call(|foca, effects| foca.apply_many(members.into_iter(), broadcast, effects))
     }
 
-    /// Sends an announcement, to which the recipient responds with some of its members.
+    /// Announces this node to `to`, which responds with part of its member list.
     pub fn announce(&mut self, to: Identity) -> FocaEffects {
         self.call(|foca, effects| foca.announce(to, effects))
     }
@@ -202,7 +202,7 @@ impl FocaAdapter {
     /// Returns true if `timer` belongs to a suspicion that has been refuted or has otherwise ended.
     ///
     /// Such a timer must not reach foca. Version 2.0.0 would leave its state unchanged but still
-    /// notify the member that it is down, causing a needless rejoin after every false suspicion.
+    /// send the member a down notification, causing a needless rejoin after every false suspicion.
     pub fn is_stale_timer(&self, timer: &Timer) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.members().any(|member| {
@@ -251,12 +251,13 @@ fn foca_config(config: Config, size: u32) -> foca::Config {
             .max_transmissions
             .max(MIN_TRANSMISSIONS),
         suspect_to_down_after: config.suspect_to_down,
-        // Keep down members. A forgotten one gets no announcements, and old gossip could revive it.
+        // Keep down members. A forgotten member gets no announcements, and old gossip could mark
+        // that member as alive again.
         remove_down_after: None,
         max_packet_size: PACKET_BYTES,
         notify_down_members: true,
-        // `Membership` does these itself. foca's versions stop when no member is alive, or continue
-        // when there are no updates.
+        // `Membership` sends announcements and gossip itself. foca's versions stop when no member
+        // is alive, or continue when there are no updates.
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: None,

@@ -1,7 +1,8 @@
 //! Failure detection from heartbeats instead of probes.
 //!
-//! The leader and the voters exchange lease renewals regularly, and these serve as heartbeats. A
-//! heartbeat peer is checked when its heartbeat is late, and is suspected if it does not respond.
+//! The leader and the voters exchange lease renewals regularly, and the renewals serve as
+//! heartbeats. A heartbeat peer is checked when its heartbeat is late, and is suspected if it does
+//! not respond.
 //!
 //! If heartbeats cover every member and there is no sign of a failure, SWIM probes become rare. Any
 //! open check or suspicion restores the normal probe rate.
@@ -55,8 +56,8 @@ impl Membership {
 
     /// Restarts the wait for a member that has just become alive.
     ///
-    /// The change may come from gossip, so its last direct message may be old. The resulting
-    /// overdue deadline would be mistaken for a local stall.
+    /// The change may come from gossip, so the member's last direct message may be old. The
+    /// resulting overdue deadline would be mistaken for a local stall.
     pub(super) fn reset_heartbeat_wait(&mut self, node: NodeId) {
         let clock = self.timers.detector_time(self.now);
         if let Some(wait_start) = self.heartbeats.waiting_since.get_mut(&node) {
@@ -108,8 +109,8 @@ impl Membership {
 
     /// Checks all live members that have not sent a message within one heartbeat interval.
     ///
-    /// A member may be partitioned together with the peer that monitors it. No node on this side
-    /// would otherwise detect that before the next rare probe.
+    /// A member may be partitioned together with the node that receives the member's heartbeats. No
+    /// node on this side would otherwise detect the member's absence before the next rare probe.
     fn check_silent_members(&mut self, clock: MonoTime) {
         let is_recent = |at: MonoTime| clock.since(at) <= self.heartbeats.peers.interval;
         let silent = |(node, info): (NodeId, &MemberInfo)| {
@@ -133,10 +134,12 @@ impl Membership {
         }
     }
 
-    /// Moves the next probe forward to the normal period, unless probing may remain slow.
+    /// Ensures that the next probe starts within the normal probe period, unless probing may remain
+    /// slow.
     pub(super) fn restore_probe_rate(&mut self) {
         if !self.can_probe_slowly() {
-            self.timers.advance_probe(self.config.probe_period * self.suspicions.local_health_multiplier(), self.now);
+            self.timers
+                .schedule_probe_within(self.config.probe_period * self.suspicions.local_health_multiplier(), self.now);
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Member identities for foca, and the wire encoding of foca's packets.
 //!
 //! An identity is one generation of a node: its stable id, address and generation number. foca keys
-//! members by the stable id alone (`Identity::Addr`), so a restart renames a member instead of
-//! adding one. foca never renews an identity by itself. Only [`Membership`](super::Membership)
-//! raises the generation, because the new value must be persisted.
+//! members by the stable id alone (`Identity::Addr`), so a restart changes a member's identity and
+//! does not add a second member. foca never renews an identity by itself. Only
+//! [`Membership`](super::Membership) raises the generation, because the new value must be
+//! persisted.
 //!
 //! Decoding is bounded by the packet size. It rejects generations above [`MAX_GENERATION`], which
 //! reserves the higher values for local tombstones of removed nodes.
@@ -15,8 +16,8 @@ use peer_model::wire::message::{MemberEntry, MemberState};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::net::{SocketAddr, SocketAddrV6};
 
-/// The highest valid generation. Gossip with a higher one is rejected, so that it cannot overflow a
-/// node's counter or override a tombstone.
+/// The highest valid generation. Gossip with a higher generation is rejected, so that the value
+/// cannot overflow a node's counter or override a tombstone.
 pub(super) const MAX_GENERATION: u64 = u64::MAX / 2;
 /// Higher than every valid generation. See [`Identity::tombstone`].
 const TOMBSTONE_GENERATION: u64 = u64::MAX;

@@ -1,17 +1,16 @@
 //! Cluster membership and failure detection, based on SWIM (the foca crate) and Lifeguard.
 //!
 //! This crate owns the member table, failure detection, joining from a list of members, push-pull,
-//! announcements to dead members, graceful leaves, and rejoining after being declared down. It is
+//! announcements to down members, graceful leaves, and rejoining after being declared down. It is
 //! independent of records, the lease, connections and disks. The caller authenticates senders,
 //! executes each [`Output`], and persists [`Output::NewGeneration`].
 //!
 //! Invariants:
 //!
 //! - A member is keyed by its stable id and not by foca's identity, so a quick restart does not
-//!   mark it as down.
-//! - A node never accepts gossip about itself. It refutes a suspicion with a higher incarnation. If
-//!   a report marks it as down or names a newer generation of it, it rejoins with a higher
-//!   generation.
+//!   mark the member as down.
+//! - A node never accepts gossip about itself. A suspected node refutes the suspicion. A node
+//!   rejoins if a report marks the node as down or contains a newer generation of the node.
 //! - A report that a live member is down is normally verified by a direct check or a suspicion
 //!   first. The two sides of a healed partition therefore do not mark each other's members as down.
 //!
@@ -19,6 +18,40 @@
 //! partitions, and `timers` compensates for local stalls. `table` holds the members, `push_pull`
 //! synchronizes the tables of two nodes, and `foca_adapter` and `identity` connect this crate to
 //! foca.
+//!
+//! # Terms
+//!
+//! - **Member**: another node in this node's member table. An **entry** is the description of one
+//!   node that is sent to other nodes.
+//! - **Liveness**: a member's state. **Alive** is the normal state. A **suspect** member may have
+//!   failed. An **away** member is expected to return within a grace period, because the member
+//!   left gracefully or this node has just started. A **down** member is considered failed.
+//!   **Live** means alive or suspect.
+//! - **Presumed alive**: a flag on an away or down member that is probably running, although this
+//!   node has had no contact with the member since this node started or was partitioned.
+//! - **Generation**: a persisted number that a node increases at every restart and rejoin.
+//! - **Incarnation**: SWIM's counter within one generation. A node **refutes** a suspicion of
+//!   itself by gossiping a higher incarnation.
+//! - **Gossip**: member updates that foca's packets pass from node to node. A **direct message**
+//!   comes from the member itself. A member is **seen** when a direct message arrives.
+//! - **Probe**: SWIM's periodic ping of one member. An **indirect probe** repeats an unanswered
+//!   ping through other members.
+//! - **Direct check**, or **check**: a request to one specific member, outside the probe schedule.
+//!   The check fails if no direct message arrives within twice [`Config::probe_rtt`]. The member is
+//!   then **unresponsive** until its next direct message.
+//! - **Suspicion**: the period in which a member is suspect. A suspicion is **resolved** when the
+//!   suspect refutes it or is marked as down. A **confirmer** is a member that checks the suspect
+//!   on request.
+//! - **Heartbeat**: a regular message of another protocol, which shows that the sender is running.
+//! - **Announcement**: foca's `Announce` packet, with which this node introduces itself to a
+//!   member. The member responds with part of its member list.
+//! - **Push-pull**: an exchange in which two nodes compare their tables and send each other the
+//!   entries that differ.
+//! - **Rejoin**: a restart of the membership protocol with a higher generation, while the agent
+//!   keeps running.
+//! - **Isolated**: this node has received no message from any member for several probe periods.
+//! - **Stall**: a period in which this node's process does not run, for example due to swapping.
+//!   **Detector time** is the failure detector's clock, which pauses during stalls.
 
 mod foca_adapter;
 #[cfg(test)]
@@ -73,8 +106,8 @@ pub struct Config {
     pub probe_rtt: Duration,
     /// The minimum suspicion timeout, which applies once other members have confirmed a suspicion.
     ///
-    /// An unconfirmed suspicion lasts longer. If this is shorter than typical process stalls, they
-    /// are mistaken for crashes.
+    /// An unconfirmed suspicion lasts longer. If this timeout is shorter than typical stalls,
+    /// stalls are mistaken for crashes.
     pub suspect_to_down: Duration,
 }
 
@@ -115,7 +148,7 @@ pub struct MemberHealth {
     pub last_seen_ago: Option<Duration>,
     /// True if the member failed a direct check and has sent nothing since.
     pub unresponsive: bool,
-    /// The time until this node's suspicion of the member times out, if it has one.
+    /// The time until this node's suspicion of the member times out, or `None` without a suspicion.
     pub suspicion_remaining: Option<Duration>,
 }
 
@@ -137,8 +170,8 @@ pub enum Output {
     Changed {
         /// The member.
         node: NodeId,
-        /// The previous state, or `None` for a new member. A member that is known only from a list
-        /// counts as down.
+        /// The previous state, or `None` for a new member. A member that was added by
+        /// [`Membership::restore`] counts as down or away until it is seen.
         from: Option<Liveness>,
         /// The new state.
         to: Liveness,
@@ -295,8 +328,8 @@ impl Membership {
 
     /// Returns all known members, with this node first, for persisting or for a join response.
     ///
-    /// The result is only suitable for [`Membership::restore`], which treats it as a list of
-    /// addresses. It includes members that have not been seen in this generation.
+    /// The result is only suitable for [`Membership::restore`], which treats the entries as a list
+    /// of addresses. The result includes members that have not been seen in this generation.
     pub fn snapshot(&self) -> Vec<MemberEntry> {
         let mut entries = self.shared_entries();
         // A member that left gracefully is expected to return, even after this node restarts.
@@ -314,7 +347,8 @@ impl Membership {
         entries
     }
 
-    /// Returns the entries that this node shares with others: its own and those in foca's list.
+    /// Returns the entries that this node shares with other nodes: its own entry and the entries in
+    /// foca's list.
     fn shared_entries(&self) -> Vec<MemberEntry> {
         let others = self.swim.members().filter(|member| self.is_valid_peer(member.id().node));
         std::iter::once(self.own_entry()).chain(others.map(identity::to_entry)).take(MAX_MEMBERS).collect()
@@ -330,11 +364,11 @@ impl Membership {
         node != self.me.node && !self.removed.contains(&node)
     }
 
-    /// Adds members from the persisted table or from a join response, and starts announcing to
-    /// them.
+    /// Adds members from the persisted table or from a join response, and starts announcing this
+    /// node to those members.
     ///
-    /// They are not considered alive yet. The first member that responds sends its whole table,
-    /// which updates all the others.
+    /// The added members are not alive yet. The first member that responds sends its whole table,
+    /// which provides the liveness of the other members.
     pub fn restore(&mut self, members: Vec<MemberEntry>, now: MonoTime) {
         self.now = now;
         self.deadline.take();
@@ -371,7 +405,7 @@ impl Membership {
             self.rejoin(header.dst.generation.saturating_add(1), Some(from));
         }
         if self.table.get(from).is_some_and(|info| info.generation > header.src.generation) {
-            return self.send_newer_generation(from);
+            return self.notify_of_newer_generation(from);
         }
         let info = self.table.get(from);
         let sender_unchanged =
@@ -391,7 +425,8 @@ impl Membership {
         if matches!(header.message, foca::Message::Ack(_))
             && let Some(timer) = self.timers.take_indirect_probe(from)
         {
-            // The ack makes the indirect probe unnecessary. Fire its timer now to avoid a wakeup.
+            // The ack makes the indirect probe unnecessary. Fire the indirect probe timer now to
+            // avoid a wakeup.
             self.handle_foca_timer(timer);
         }
         if !all_accepted && self.table.liveness(from).is_some_and(|liveness| liveness < Liveness::Away) {
@@ -401,8 +436,8 @@ impl Membership {
             self.apply_effects(effects, SyncScope::Members(affected), None);
         }
         if header.dst.generation < self.me.generation && header.message != foca::Message::Announce {
-            // The sender addresses an old generation of this node and would declare it down for not
-            // responding.
+            // The sender addresses an old generation of this node and would mark this node as down
+            // for not responding.
             let effects = self.swim.announce(header.src.clone());
             self.apply_effects(effects, SyncScope::NoMembers, None);
         }
@@ -412,7 +447,7 @@ impl Membership {
     /// to foca.
     ///
     /// Drops updates about outdated generations. foca may have forgotten the newer generation that
-    /// the table has, and the state of an old generation does not apply to it.
+    /// the table has, and the state of an old generation does not apply to the newer generation.
     fn filter_updates(&mut self, updates: &[FocaMember]) -> (Vec<FocaMember>, bool) {
         let mut accepted = Vec::new();
         for member in updates {
@@ -433,7 +468,7 @@ impl Membership {
     }
 
     /// Handles a member's graceful leave. The member is down immediately if the leave is permanent.
-    /// Otherwise it is away for the restart grace period.
+    /// Otherwise the member is away for the restart grace period.
     pub fn handle_leaving(&mut self, from: NodeId, permanent: bool, now: MonoTime) {
         if !self.begin_input(now) || !self.is_valid_peer(from) {
             return;
@@ -452,8 +487,8 @@ impl Membership {
         self.apply_effects(effects, SyncScope::Members(vec![from]), None);
     }
 
-    /// Permanently removes a member on an operator's command. This node never announces to it
-    /// again, and no gossip can revive it.
+    /// Permanently removes a member on an operator's command. The member receives no more
+    /// announcements, and no gossip can add the member again.
     pub fn remove(&mut self, node: NodeId) {
         if node == self.me.node || !self.removed.insert(node) {
             return;
@@ -511,7 +546,7 @@ impl Membership {
                 TimerEvent::CheckTimeout(node) => self.finish_check(node),
                 TimerEvent::SuspicionTimeout(node) => self.handle_suspicion_timeout(node),
                 TimerEvent::RenotifySuspect(node) => self.renotify_suspect(node),
-                TimerEvent::OutcomeTimeout(node) => self.request_missing_outcome(node),
+                TimerEvent::UnresolvedSuspicionTimeout(node) => self.handle_unresolved_suspicion(node),
             }
         }
         self.check_late_heartbeats();
@@ -575,7 +610,7 @@ impl Membership {
         self.rejected += 1;
     }
 
-    /// Records that `from` sent a message of another protocol, which shows that it is alive.
+    /// Records that `from` sent a message of another protocol, which shows that `from` is running.
     pub fn record_message(&mut self, from: NodeId, now: MonoTime) {
         if self.begin_input(now) && self.is_valid_peer(from) {
             self.on_direct_message(from);
@@ -597,7 +632,7 @@ impl Membership {
     }
 
     /// Adds `member` to the table if necessary, and returns false if that is not possible. If the
-    /// table is full, a live member evicts the one that has been down the longest.
+    /// table is full, a live member evicts the member that has been down the longest.
     fn admit(&mut self, member: &FocaMember) -> bool {
         let node = member.id().node;
         if node == self.me.node || self.table.get(node).is_some() {
@@ -608,17 +643,17 @@ impl Membership {
         }
         if self.table.len() >= MAX_MEMBERS
             && member.state() != foca::State::Down
-            && let Some(dead) = self.table.longest_down()
+            && let Some(evicted) = self.table.longest_down()
         {
-            self.table.remove(dead);
-            let effects = self.swim.forget_down(dead);
+            self.table.remove(evicted);
+            let effects = self.swim.forget_down(evicted);
             self.apply_effects(effects, SyncScope::NoMembers, None);
         }
         self.table.add_candidate(member.id(), false, self.now)
     }
 
     /// Executes foca's effects and updates the table. `sender` is the member whose direct message
-    /// caused them, if any.
+    /// caused the effects, if any.
     fn apply_effects(&mut self, effects: FocaEffects, scope: SyncScope, sender: Option<NodeId>) {
         if effects.failed {
             self.rejected += 1;
@@ -735,7 +770,7 @@ impl Membership {
         self.outputs.push_back(Output::Send { to, addr: info.addr, message, datagram });
     }
 
-    /// Sends `node` the local entry about it, over a reliable stream.
+    /// Sends this node's entry for `node` to `node` itself, over a reliable stream.
     ///
     /// A suspect refutes the suspicion, and a member that is marked down rejoins. If `reply` is
     /// true, the member responds with its own entry.

@@ -1,4 +1,5 @@
-//! Push-pull synchronization of member tables between two nodes. It repairs what gossip missed.
+//! Push-pull synchronization of member tables between two nodes. Push-pull delivers the updates
+//! that gossip missed.
 //!
 //! Sending whole tables would cost each node traffic proportional to the cluster size. A node
 //! therefore sends one short hash per bucket of its table, and only the buckets that differ are
@@ -20,7 +21,8 @@ use std::net::IpAddr;
 const MEMBERS_PER_BUCKET: usize = 16;
 /// The maximum number of down entries from one message that are verified.
 const MAX_DOWN_ENTRIES_VERIFIED: usize = 8;
-/// The maximum number of missing members that are queried per push-pull.
+/// The maximum number of queries per push-pull about missing members: those that are away and
+/// presumed alive.
 const MAX_MISSING_QUERIES: usize = 8;
 /// The maximum number of bucket hashes, chosen to fit in one datagram.
 const MAX_BUCKETS: usize = 128;
@@ -98,7 +100,7 @@ impl Membership {
         }
     }
 
-    /// Merges another node's entries for some buckets, and responds with the local ones if
+    /// Merges another node's entries for some buckets, and responds with the local entries if
     /// requested.
     pub fn handle_members_part(&mut self, from: NodeId, part: MembersPart, now: MonoTime) {
         let MembersPart { bucket_count, buckets, members, reply } = part;
@@ -170,8 +172,8 @@ impl Membership {
     /// Queries `to` about members that were alive before this node restarted and have not been seen
     /// since.
     ///
-    /// That node may have seen them fail. A normal push-pull may not show this, because a node that
-    /// was left alone rejoins and drops its down entries.
+    /// `to` may have detected that those members failed. A normal push-pull may not reveal the
+    /// failures, because a node that was left alone rejoins and drops its down entries.
     pub(super) fn query_missing_members(&mut self, to: NodeId) {
         let is_missing = |(_, info): &(NodeId, &MemberInfo)| info.presumed_alive && info.liveness == Liveness::Away;
         let as_down_entry = |(node, info): (NodeId, &MemberInfo)| info.as_entry(node, MemberState::Down);
@@ -182,8 +184,9 @@ impl Membership {
         }
     }
 
-    /// Responds to a query about a missing member if it is down and this agent saw it alive. A node
-    /// that has just restarted has no better information than the requester.
+    /// Responds to a query about the missing member `node`, if `node` is down and has been seen
+    /// since this agent started. A node that has just restarted has no better information than the
+    /// requester.
     fn answer_missing_query(&mut self, node: NodeId, to: NodeId) {
         let was_seen_failing = |info: &&MemberInfo| info.liveness == Liveness::Down && info.last_seen.is_some();
         if let Some(info) = self.table.get(node).filter(was_seen_failing) {
@@ -192,8 +195,8 @@ impl Membership {
         }
     }
 
-    /// Notifies `node` if it is marked as down or away here. Only that node can correct this, by
-    /// rejoining.
+    /// Notifies `node` if the local table lists `node` as down or away. Only `node` can correct
+    /// that state, by rejoining.
     fn notify_if_marked_down(&mut self, node: NodeId) {
         if self.table.liveness(node).is_some_and(|liveness| liveness >= Liveness::Away) {
             self.send_member_its_entry(node, false);
@@ -209,7 +212,7 @@ impl Membership {
                 continue;
             }
             if entry.state == MemberState::Down && self.is_live_locally(entry) {
-                if !self.is_awaiting_outcome(entry.node) {
+                if !self.is_down_entry_redundant(entry.node) {
                     reported_down.push(entry.node);
                 }
                 continue;
@@ -227,15 +230,15 @@ impl Membership {
             let effects = self.swim.apply(updates, broadcast);
             self.apply_effects(effects, SyncScope::Members(affected), None);
         }
-        // Many down entries suggest that the sender or this node was partitioned. Verifying all of
-        // them at once would overload the cluster. Later push-pulls cover the rest.
+        // Many down entries suggest that the sender or this node was partitioned. Verifying all the
+        // entries at once would overload the cluster. Later push-pulls cover the rest.
         for node in reported_down.into_iter().sample(&mut self.rng, MAX_DOWN_ENTRIES_VERIFIED) {
             self.verify_down_entry(node);
         }
     }
 
-    /// Handles the entries about this node. Rejoins if one marks it as down or has a newer
-    /// generation. Otherwise returns any suspicion, for foca to refute.
+    /// Handles the entries about this node. Rejoins if an entry marks this node as down or has a
+    /// newer generation. Otherwise returns any suspicion, for foca to refute.
     fn handle_own_entries(&mut self, members: &[MemberEntry], from: NodeId) -> Vec<FocaMember> {
         let mut suspected = None;
         let mut highest = self.me.generation;
@@ -267,7 +270,7 @@ impl Membership {
         self.table.get(entry.node).is_some_and(|info| {
             let is_live = match info.liveness {
                 Liveness::Alive => true,
-                Liveness::Suspect => self.now.since(info.since) < self.outcome_timeout(),
+                Liveness::Suspect => self.now.since(info.since) < self.unresolved_suspicion_timeout(),
                 Liveness::Away | Liveness::Down => false,
             };
             is_live && info.generation == entry.generation

@@ -1,15 +1,16 @@
 //! Periodic repair of the member list, and rejoining after a partition. foca does neither.
 //!
-//! - **Announcements.** foca stops when it has no live members and never contacts dead ones. This
-//!   module announces to some of the down or away members every few seconds, forever. It does so
-//!   more often while a recently started node is alone.
+//! - **Announcements.** foca stops when it has no live members and never contacts down members.
+//!   This module announces this node to some of the down or away members every few seconds,
+//!   forever. Announcements are more frequent while a recently started node is alone.
 //! - **Push-pull.** Gossip can miss some nodes. Every few seconds this node compares its table with
-//!   a random live member (see `push_pull`). A member that comes up receives the whole table at
-//!   once.
-//! - **Rejoin.** If all members appear dead, or a member reports this node as down, then this node
-//!   was probably partitioned or stalled. Its list of down members is then unreliable, and
-//!   spreading it would force each of them to rejoin too. The node starts a new foca instance with
-//!   a higher generation. It keeps the live members and announces to the rest.
+//!   a random live member (see `push_pull`). A member that becomes alive receives the whole table
+//!   at once.
+//! - **Rejoin.** If all members appear to be down, or a member reports this node as down, then this
+//!   node was probably partitioned or stalled. This node's list of down members is then unreliable,
+//!   and gossiping that list would force each listed member to rejoin too. This node therefore
+//!   starts a new foca instance with a higher generation, keeps the live members, and announces
+//!   itself to the other members.
 
 use super::identity::{self, Identity, Member as FocaMember};
 use super::{FocaAdapter, Membership, Output, SyncScope};
@@ -33,12 +34,12 @@ const PUSH_PULL_PERIOD: Duration = Duration::from_secs(5);
 const PUSH_PULL_PERIOD_IDLE: Duration = Duration::from_secs(10);
 /// The push-pull period for [`STARTUP_PHASE`] after a start, when many nodes may be starting.
 const PUSH_PULL_PERIOD_STARTUP: Duration = Duration::from_millis(700);
-/// The rate limit for sending the whole table to members that come up.
+/// The rate limit for sending the whole table to members that become alive.
 const FULL_SYNCS_PER_SECOND: u32 = 4;
-/// The maximum number of stale suspicions that are reopened per push-pull.
+/// The maximum number of stale suspicions that this node takes over per push-pull.
 const STALE_SUSPECTS_PER_TICK: usize = 8;
 /// A suspicion is stale after this multiple of the minimum suspicion timeout. The node that raised
-/// it has probably failed.
+/// the suspicion has probably failed.
 const STALE_SUSPICION_MULTIPLIER: u32 = 4;
 /// The minimum time between rejoins. Two agents with the same id would otherwise supersede each
 /// other in a tight loop.
@@ -50,12 +51,13 @@ pub(super) struct Schedule {
     announce_at: MonoTime,
     push_pull_at: MonoTime,
     startup_until: MonoTime,
-    /// If true, the next announcements prefer members that are presumed alive. Alternates each
-    /// time.
+    /// If true, the next announcements go first to members with the `presumed_alive` flag, which
+    /// are the most likely to respond. The value alternates, so that the other down members also
+    /// get announcements.
     presumed_alive_first: bool,
     last_rejoin_at: Option<MonoTime>,
-    /// A rejoin delayed by the rate limit: its time, its generation and the member that triggered
-    /// it.
+    /// A rejoin delayed by the rate limit: the due time, the new generation and the member that
+    /// triggered the rejoin.
     pending_rejoin: Option<(MonoTime, u64, Option<NodeId>)>,
     full_sync_window_start: MonoTime,
     full_syncs_in_window: u32,
@@ -117,14 +119,14 @@ impl Membership {
             self.rejoin(generation, reported_by);
         }
         if self.schedule.announce_at <= self.now {
-            self.announce_to_unreachable();
+            self.announce_to_down_and_away();
         }
         if self.schedule.push_pull_at <= self.now {
             self.start_push_pull();
         }
     }
 
-    fn announce_to_unreachable(&mut self) {
+    fn announce_to_down_and_away(&mut self) {
         let presumed_alive_first = self.schedule.presumed_alive_first;
         self.schedule.presumed_alive_first = !presumed_alive_first;
         let unreachable = self.table.iter().filter(|(_, info)| info.liveness >= Liveness::Away);
@@ -154,7 +156,7 @@ impl Membership {
         self.schedule.push_pull_at = self.now + jittered(period, &mut self.rng);
         // Also repair any difference between foca's list and the table that was missed.
         self.sync_table(None, None);
-        self.reopen_stale_suspicions();
+        self.take_over_stale_suspicions();
         if let Some(node) = self.random_live_member() {
             self.send_table_hashes(node);
             self.query_missing_members(node);
@@ -165,9 +167,10 @@ impl Membership {
         self.swim.active().map(|member| member.id().node).choose(&mut self.rng)
     }
 
-    /// Takes over stale suspicions. Only the node that raises a suspicion has a timer for it. If
-    /// that node fails or the refutation is lost, the member would stay suspect forever.
-    fn reopen_stale_suspicions(&mut self) {
+    /// Takes over stale suspicions by starting this node's own timeout for each suspect. Normally
+    /// only the node that raises a suspicion has a timeout. If that node failed or the refutation
+    /// was lost, the member would otherwise stay suspect forever.
+    fn take_over_stale_suspicions(&mut self) {
         let max_age = STALE_SUSPICION_MULTIPLIER * self.config.suspect_to_down;
         let suspects = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Suspect);
         let stale = suspects.filter(|(_, info)| self.now.since(info.since) > max_age).map(|(node, _)| node);
@@ -177,20 +180,23 @@ impl Membership {
         }
     }
 
-    /// Sends the whole table to a member that came up and contacted this node directly.
+    /// Sends the whole table to a member that became alive and contacted this node directly.
     pub(super) fn send_full_table(&mut self, node: NodeId) {
         if self.schedule.allow_full_sync(self.now) {
             self.send_entries(node, self.shared_entries(), true);
         }
     }
 
-    /// Sends a member its latest known generation, after it sent a message with an older one.
+    /// Sends `node` the highest generation of `node` that the table contains. Called when a message
+    /// from `node` carries a lower generation.
     ///
     /// Either the message was delayed or the member's disk lost the newer generation. In the second
-    /// case the member rejoins with a generation above both. Until then its gossip is ignored.
-    pub(super) fn send_newer_generation(&mut self, node: NodeId) {
+    /// case the member rejoins with a generation above the lost generation. Until then this node
+    /// ignores the member's gossip.
+    pub(super) fn notify_of_newer_generation(&mut self, node: NodeId) {
         let Some(info) = self.table.get(node) else { return };
-        // Report it as alive, so that a member which is running that generation ignores the entry.
+        // Report the newer generation as alive, so that a member which is running that generation
+        // ignores the entry.
         let newer_entry = info.as_entry(node, MemberState::Alive);
         self.send_entries(node, vec![newer_entry, self.own_entry()], false);
     }
@@ -229,7 +235,7 @@ impl Membership {
         self.announce_rejoin(reported_by);
     }
 
-    /// Returns the members that a new foca instance starts with: live, away and removed ones.
+    /// Returns the members that a new foca instance starts with: live, away and removed members.
     fn members_to_retain(&self) -> Vec<FocaMember> {
         let retained = self.swim.members().filter(|member| self.is_valid_peer(member.id().node));
         let retained = retained.filter_map(|member| match self.table.liveness(member.id().node)? {

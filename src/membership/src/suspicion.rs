@@ -3,19 +3,19 @@
 //! Additional rules prevent a partitioned node from marking healthy members as down.
 //!
 //! - **Suspicion.** A failed probe raises a suspicion. A broken connection or another node's report
-//!   is only a hint. It triggers a direct check, and the member is suspected only if it does not
-//!   respond. The suspect is notified repeatedly over a stream. A few other members, the
-//!   confirmers, check the suspect themselves and report the result.
+//!   only triggers a direct check, and the member is suspected only if the check fails. The suspect
+//!   is notified repeatedly over a stream. A few other members, the confirmers, check the suspect
+//!   themselves and report the result.
 //! - **Dynamic timeout.** An unconfirmed suspicion lasts three times as long as a fully confirmed
-//!   one. In between, the timeout falls with the logarithm of the number of confirmations. It
-//!   restarts if the suspect has sent a message since the suspicion began.
+//!   suspicion. In between, the timeout falls with the logarithm of the number of confirmations.
+//!   The timeout restarts if the suspect has sent a message since the suspicion began.
 //! - **Isolation.** A node that receives no messages at all may be partitioned itself, so it defers
-//!   expired suspicions. When messages arrive again, it resends each suspicion and allows time for
-//!   a refutation. If the suspicions of all members expire, or the isolation lasts too long, it
-//!   marks all members as down together and rejoins.
-//! - **Verification.** A report that a member is down is checked first if the member was seen
-//!   recently, and always in a small cluster. The two sides of a healed partition therefore do not
-//!   mark live members as down.
+//!   expired suspicions. When messages arrive again, the node resends each suspicion and allows
+//!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
+//!   long, the node marks all members as down together and rejoins.
+//! - **Verification.** A report that a member is down triggers a direct check first if the member
+//!   was seen recently, and always in a small cluster. The two sides of a healed partition
+//!   therefore do not mark live members as down.
 //! - **Local health.** A node probes more slowly if its probes fail while it receives nothing, or
 //!   if it has to refute suspicions.
 
@@ -36,7 +36,7 @@ const CONFIRMERS: usize = 3;
 const MAX_TIMEOUT_MULTIPLIER: u32 = 3;
 /// The multiple of `suspect_to_down` after which most suspicions are resolved and the suspect has
 /// had time to refute.
-const OUTCOME_TIMEOUT_MULTIPLIER: u32 = 2;
+const UNRESOLVED_SUSPICION_MULTIPLIER: u32 = 2;
 /// With at most this many live members, every node that learns of a suspicion checks the suspect.
 const SMALL_CLUSTER_SIZE: usize = 32;
 /// The expected number of nodes that check a suspect in a larger cluster.
@@ -79,7 +79,8 @@ pub(super) struct Check {
     responded: bool,
     /// If true, a failed check raises a suspicion.
     suspect_on_failure: bool,
-    /// True if another node reported the member as down. A failed check then marks it as down.
+    /// True if another node reported the member as down. A failed check then marks the member as
+    /// down.
     reported_down: bool,
     /// The members that requested this check and receive its result.
     requesters: BTreeSet<NodeId>,
@@ -91,7 +92,7 @@ impl SuspicionTable {
         Self { last_message_at: now, probe_started_at: now, ..Self::default() }
     }
 
-    /// Returns when this node's suspicion of `node` times out, if it has one.
+    /// Returns when this node's suspicion of `node` times out, or `None` without a suspicion.
     pub fn expires_at(&self, node: NodeId) -> Option<MonoTime> {
         self.open.get(&node).map(|suspicion| suspicion.expires_at)
     }
@@ -214,7 +215,7 @@ impl Membership {
         self.check_and_suspect(node);
     }
 
-    /// Checks `node` and suspects it if it does not respond.
+    /// Checks `node`, and raises a suspicion if the check fails.
     pub(super) fn check_and_suspect(&mut self, node: NodeId) {
         if let Some(check) = self.start_check(node) {
             check.suspect_on_failure = true;
@@ -243,8 +244,8 @@ impl Membership {
         self.suspicions.checks.get_mut(&node)
     }
 
-    /// Evaluates the direct check of `node` when its timer fires, and sends the result to the
-    /// members that requested it.
+    /// Ends the direct check of `node`. If the check failed, marks the member as unresponsive, and
+    /// possibly as suspect or down. Sends the result to the members that requested the check.
     pub(super) fn finish_check(&mut self, node: NodeId) {
         let Some(check) = self.suspicions.checks.remove(&node) else { return };
         let member =
@@ -279,10 +280,14 @@ impl Membership {
         }
     }
 
-    /// Reacts to a member becoming suspect: schedules a follow-up, and may check the member
-    /// directly.
+    /// Reacts to a member becoming suspect: schedules [`TimerEvent::UnresolvedSuspicionTimeout`],
+    /// and may check the member directly.
     pub(super) fn on_member_suspected(&mut self, node: NodeId) {
-        self.timers.schedule(TimerEvent::OutcomeTimeout(node), self.outcome_timeout(), self.now);
+        self.timers.schedule(
+            TimerEvent::UnresolvedSuspicionTimeout(node),
+            self.unresolved_suspicion_timeout(),
+            self.now,
+        );
         let live = u32::try_from(self.table.live_count()).unwrap_or(u32::MAX).max(1);
         if self.table.live_count() <= SMALL_CLUSTER_SIZE || self.rng.random_range(0..live) < CHECKERS_IN_LARGE_CLUSTER {
             self.start_check(node);
@@ -291,17 +296,17 @@ impl Membership {
 
     /// Starts a push-pull if another node's suspicion of `node` is still unresolved.
     ///
-    /// Either that node is still waiting, or the gossip with the outcome did not arrive. Gossip can
-    /// miss nodes, and the regular push-pull is infrequent.
-    pub(super) fn request_missing_outcome(&mut self, node: NodeId) {
+    /// Either the suspicion has not timed out yet, or the gossip that resolved the suspicion did
+    /// not reach this node. Gossip can miss nodes, and the regular push-pull is infrequent.
+    pub(super) fn handle_unresolved_suspicion(&mut self, node: NodeId) {
         if self.table.liveness(node) == Some(Liveness::Suspect) && self.suspicions.expires_at(node).is_none() {
             self.schedule.push_pull_now(self.now);
-            self.timers.schedule(TimerEvent::OutcomeTimeout(node), self.config.probe_period, self.now);
+            self.timers.schedule(TimerEvent::UnresolvedSuspicionTimeout(node), self.config.probe_period, self.now);
         }
     }
 
-    pub(super) fn outcome_timeout(&self) -> Duration {
-        OUTCOME_TIMEOUT_MULTIPLIER * self.config.suspect_to_down
+    pub(super) fn unresolved_suspicion_timeout(&self) -> Duration {
+        UNRESOLVED_SUSPICION_MULTIPLIER * self.config.suspect_to_down
     }
 
     /// Returns true if a gossiped report that this generation of `node` is down can be accepted.
@@ -326,8 +331,9 @@ impl Membership {
         }
     }
 
-    /// Handles a live member that another node's table lists as down. The entry may be old, so a
-    /// small cluster checks the member and a large cluster suspects it.
+    /// Handles a live member that another node's table lists as down. The entry may be old, so this
+    /// node first checks the member (in a small cluster) or suspects the member (in a large
+    /// cluster).
     pub(super) fn verify_down_entry(&mut self, node: NodeId) {
         if self.table.live_count() > SMALL_CLUSTER_SIZE {
             self.mark_suspect(node);
@@ -338,9 +344,9 @@ impl Membership {
         }
     }
 
-    /// Returns true if another down report for `node` would change nothing. The member is already
+    /// Returns true if another down entry for `node` would change nothing. The member is already
     /// suspect, and will either refute or time out.
-    pub(super) fn is_awaiting_outcome(&self, node: NodeId) -> bool {
+    pub(super) fn is_down_entry_redundant(&self, node: NodeId) -> bool {
         self.table.live_count() > SMALL_CLUSTER_SIZE && self.table.liveness(node) == Some(Liveness::Suspect)
     }
 
@@ -369,7 +375,7 @@ impl Membership {
         if self.suspicions.open.get(&node).is_some_and(|suspicion| suspicion.down_timer == down_timer) {
             return; // foca repeats the suspicion after every failed probe.
         }
-        // A member with an unanswered check of its own is not used as a confirmer.
+        // A member that has not yet responded to a check by this node is not used as a confirmer.
         let can_confirm = |n: &NodeId| {
             *n != node && self.table.liveness(*n) == Some(Liveness::Alive) && !self.suspicions.awaits_response(*n)
         };
@@ -425,8 +431,8 @@ impl Membership {
         self.send_member_its_entry(node, true);
     }
 
-    /// Marks the suspect as down, unless it has sent a message since the suspicion began or this
-    /// node is isolated.
+    /// Marks the suspect as down, unless the suspect has sent a message since the suspicion began
+    /// or this node is isolated.
     pub(super) fn handle_suspicion_timeout(&mut self, node: NodeId) {
         let now = self.timers.detector_time(self.now);
         let Some(suspicion) = self.suspicions.open.get_mut(&node).filter(|suspicion| suspicion.expires_at <= now)
@@ -475,9 +481,10 @@ impl Membership {
     /// Marks all members as down after a long isolation. foca then reports that it is idle, which
     /// triggers a rejoin.
     fn mark_all_down(&mut self) {
-        let dead = self.swim.active().map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
-        let dead = dead.collect();
-        let effects = self.swim.apply(dead, false);
+        let down_updates =
+            self.swim.active().map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
+        let down_updates = down_updates.collect();
+        let effects = self.swim.apply(down_updates, false);
         self.apply_effects(effects, SyncScope::All, None);
     }
 }

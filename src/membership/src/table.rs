@@ -1,7 +1,7 @@
 //! The member table: the address and liveness of every other node, by stable id.
 //!
-//! It combines foca's list with graceful leaves, members restored from disk and removals by an
-//! operator. It has at most `MAX_MEMBERS` entries.
+//! The table combines foca's list with graceful leaves, members restored from disk and removals by
+//! an operator. The table has at most `MAX_MEMBERS` entries.
 
 use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;
@@ -106,8 +106,8 @@ impl MemberTable {
         self.members.get(&node).map(|info| info.liveness)
     }
 
-    /// Adds a member to announce to. It counts as down until it is seen. Returns false if the table
-    /// is full.
+    /// Adds a member as a recipient of announcements. The member counts as down until it is seen.
+    /// Returns false if the table is full.
     pub fn add_candidate(&mut self, identity: &Identity, presumed_alive: bool, now: MonoTime) -> bool {
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&identity.node) {
             return false;
@@ -149,7 +149,7 @@ impl MemberTable {
         self.members.values_mut().for_each(|info| info.foca_state = None);
     }
 
-    /// Records a direct message from `node`. Returns true if it was marked unresponsive.
+    /// Records a direct message from `node`. Returns true if `node` was marked unresponsive.
     pub fn record_message(&mut self, node: NodeId, now: MonoTime) -> bool {
         let Some(info) = self.members.get_mut(&node) else { return false };
         info.last_seen = Some(now);
@@ -161,8 +161,8 @@ impl MemberTable {
         self.members.get_mut(&node).is_some_and(|info| !std::mem::replace(&mut info.unresponsive, true))
     }
 
-    /// Returns the member to evict from a full table: the one that has been down, or unseen, the
-    /// longest.
+    /// Returns the member to evict from a full table: of the members that are down or presumed
+    /// alive, the member whose liveness changed the longest ago.
     pub fn longest_down(&self) -> Option<NodeId> {
         let down = self.members.iter().filter(|(_, info)| info.liveness == Liveness::Down || info.presumed_alive);
         down.min_by_key(|(node, info)| (info.since, **node)).map(|(node, _)| *node)
@@ -228,7 +228,7 @@ impl MemberTable {
         if from.is_none() && to == Liveness::Down { None } else { Some(LivenessChange { node, from, to }) }
     }
 
-    /// Marks a member as away and expects it back before `until`.
+    /// Marks a member as away with a grace period that ends at `until`.
     ///
     /// The member either left gracefully or was alive before this node restarted. In the second
     /// case, a down report from any node ends the grace period early.

@@ -240,7 +240,8 @@ fn isolated_node_defers_suspicion_timeouts_then_rejoins() {
 fn suspect_that_sends_messages_is_not_marked_down() {
     let mut sim = Sim::joined(5, 1);
     sim.with_node(1, |membership, _| membership.mark_suspect(id(2)));
-    // Messages of other protocols from node 2 must keep it alive even if no refutation arrives.
+    // Messages of other protocols from node 2 must prevent node 2 from being marked as down, even
+    // if no refutation arrives.
     for _ in 0..20 {
         let until = sim.now + 400 * MS;
         sim.with_node(1, |membership, now| membership.record_message(id(2), now));
@@ -302,17 +303,17 @@ fn table_with_many_down_entries_raises_few_suspicions() {
     let mut membership = Membership::new(id(0), addr(0), 1, timing(), 1, now);
     membership.handle_members(id(1), member_entries(100), false, now);
     assert_eq!(membership.live_count(), 99);
-    let dead = |count| {
+    let down_entries = |count| {
         member_entries(100).into_iter().skip(2).take(count).map(|e| MemberEntry { state: MemberState::Down, ..e })
     };
     let suspects = |membership: &Membership| {
         membership.members().filter(|member| member.liveness == Liveness::Suspect).map(|member| member.node).collect()
     };
-    membership.handle_members(id(1), dead(60).collect(), false, now);
+    membership.handle_members(id(1), down_entries(60).collect(), false, now);
     let first: BTreeSet<NodeId> = suspects(&membership);
     assert_eq!(first.len(), 8);
     // The next message selects other members, so that none is skipped forever.
-    membership.handle_members(id(1), dead(60).collect(), false, now);
+    membership.handle_members(id(1), down_entries(60).collect(), false, now);
     let both: BTreeSet<NodeId> = suspects(&membership);
     assert!(both.len() > first.len() && both.is_superset(&first), "{} and then {}", first.len(), both.len());
 }
@@ -511,7 +512,7 @@ fn node_with_restored_disk_jumps_above_lost_generations() {
 #[test]
 fn suspicion_without_timer_is_eventually_cleared() {
     let mut sim = Sim::joined(3, 1);
-    // Only node 0 has the suspicion. It has no timer and is not gossiped.
+    // Only node 0 has the suspicion. The suspicion has no timer and is not gossiped.
     let suspect = FocaMember::new(Identity::new(id(1), addr(1), 1), 0, foca::State::Suspect);
     sim.with_node(0, |membership, _| {
         let effects = membership.swim.apply(vec![suspect], false);
@@ -648,8 +649,8 @@ fn cluster_converges_after_random_faults_stop() {
     }
 }
 
-/// Node 1's disk was restored from a snapshot. Node 0 has restarted since, so only its table has
-/// node 1's newer generation and foca does not.
+/// Node 1's disk was restored from a snapshot. Node 0 has restarted since, so node 1's newer
+/// generation is in node 0's table but not in node 0's foca instance.
 #[test]
 fn node_with_outdated_generation_is_notified_and_rejoins() {
     let now = MonoTime(1_000_000);

@@ -1,17 +1,19 @@
-//! The failure detector's timer queue and its clock ("detector time").
+//! The failure detector's timer queue and its clock, detector time.
 //!
 //! foca's timers cannot be cancelled and must fire in order of deadline and then kind: an indirect
 //! probe fires before a new probe that is due at the same instant. All timers are in one ordered
 //! map.
 //!
 //! Detector time pauses while this node is stalled (by swapping, suspension or overload), so that
-//! the node does not mistake its own stall for the failure of others. If the earliest deadline is
-//! missed by more than a tolerance, the clock is set back by the delay. All timers move by the same
-//! amount, which preserves the intervals that the protocol depends on.
+//! the node does not mistake its own stall for the failure of other members. If the earliest
+//! deadline is missed by more than `tolerance` (see [`Timers::detect_stall`]), the clock is set
+//! back by the time since that deadline. All timers are delayed by the same amount, which preserves
+//! the intervals that the protocol depends on.
 //!
-//! The first stall adds one extra tolerance, so that responses waiting in the socket are read
-//! before any member is suspected. A second consecutive stall adds none. A node that is always late
-//! therefore still makes progress and is only slower to suspect others, as in Lifeguard.
+//! The first stall delays timers by an additional `tolerance`, so that responses waiting in the
+//! socket are read before any member is suspected. Later stalls cause no additional delay until a
+//! timer has fired. A node that is always late therefore still makes progress and is only slower to
+//! suspect others, as in Lifeguard.
 
 use super::identity::Timer;
 use peer_model::ids::NodeId;
@@ -22,16 +24,16 @@ use std::time::Duration;
 /// The action to take when a timer fires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TimerEvent {
-    /// Pass one of foca's own timers back to it.
+    /// Pass this timer, which foca requested, back to foca.
     Foca(Timer),
-    /// Evaluate the direct check of this member.
+    /// End the direct check of this member. The check fails if the member has not responded.
     CheckTimeout(NodeId),
-    /// Mark this member as down if its suspicion has timed out.
+    /// Mark this member as down if this node's suspicion of the member has timed out.
     SuspicionTimeout(NodeId),
-    /// Notify this suspect again.
+    /// Notify this member of the suspicion again, so that the member can refute it.
     RenotifySuspect(NodeId),
-    /// Start a push-pull if the suspicion of this member is still unresolved.
-    OutcomeTimeout(NodeId),
+    /// Start a push-pull if another node's suspicion of this member is still unresolved.
+    UnresolvedSuspicionTimeout(NodeId),
 }
 
 impl TimerEvent {
@@ -44,7 +46,7 @@ impl TimerEvent {
             TimerEvent::CheckTimeout(_) => 4,
             TimerEvent::RenotifySuspect(_) => 5,
             TimerEvent::SuspicionTimeout(_) => 6,
-            TimerEvent::OutcomeTimeout(_) => 7,
+            TimerEvent::UnresolvedSuspicionTimeout(_) => 7,
         }
     }
 }
@@ -57,8 +59,9 @@ pub(super) struct Timers {
     next_sequence: u64,
     /// The total time for which detector time has been paused.
     paused_for: Duration,
-    /// True if a stall has added the extra tolerance and no timer has fired since.
-    tolerance_granted: bool,
+    /// True if a stall has delayed the timers by the additional `tolerance` and no timer has fired
+    /// since.
+    tolerance_added: bool,
 }
 
 impl Timers {
@@ -88,7 +91,7 @@ impl Timers {
         if self.deadline()? > now {
             return None;
         }
-        self.tolerance_granted = false;
+        self.tolerance_added = false;
         self.queue.pop_first().map(|(_, event)| event)
     }
 
@@ -103,8 +106,9 @@ impl Timers {
         }
     }
 
-    /// Moves the next probe forward so that it fires within `wait`.
-    pub fn advance_probe(&mut self, wait: Duration, now: MonoTime) {
+    /// Reschedules the next probe to an earlier time if necessary, so that the probe starts within
+    /// `wait`.
+    pub fn schedule_probe_within(&mut self, wait: Duration, now: MonoTime) {
         let latest = self.detector_time(now) + wait;
         let is_late = |(at, _, _): &(MonoTime, u8, u64), event: &TimerEvent| {
             *at > latest && matches!(event, TimerEvent::Foca(Timer::ProbeRandomMember(_)))
@@ -113,8 +117,8 @@ impl Timers {
         self.queue.extend(late.into_iter().map(|((_, rank, sequence), event)| ((latest, rank, sequence), event)));
     }
 
-    /// Pauses detector time if a deadline was missed by more than `tolerance`, and returns the
-    /// delay.
+    /// Pauses detector time if a deadline was missed by more than `tolerance`, and returns the time
+    /// since that deadline.
     ///
     /// `other_deadline` is an additional deadline that is not in this queue.
     pub fn detect_stall(
@@ -127,8 +131,8 @@ impl Timers {
         if late <= tolerance {
             return None;
         }
-        self.paused_for += if self.tolerance_granted { late } else { late + tolerance };
-        self.tolerance_granted = true;
+        self.paused_for += if self.tolerance_added { late } else { late + tolerance };
+        self.tolerance_added = true;
         Some(late)
     }
 
@@ -183,7 +187,8 @@ mod tests {
         timers.schedule(check(2), 400 * MS, at(0));
         assert_eq!(timers.detect_stall(None, at(250), 300 * MS), None);
         assert_eq!(timers.detect_stall(None, at(5_100), 300 * MS), Some(5_000 * MS));
-        // The first timer fires after one tolerance. The second still fires 300 ms after the first.
+        // The first timer is delayed by the tolerance of 300 ms. The interval between the two
+        // timers is unchanged.
         assert_eq!(timers.deadline(), Some(at(5_400)));
         assert_eq!(timers.pop_due(at(5_399)), None);
         assert_eq!(timers.pop_due(at(5_400)), Some(check(1)));

@@ -1,7 +1,7 @@
 //! The scheduler, which selects the node for a task.
 //!
 //! Selection is a pure function of the nodes and their reservations, so every machine computes the
-//! same result from the same input. It has two stages:
+//! same result from the same input. Selection has two stages:
 //!
 //! 1. `filter` rejects unsuitable nodes and records the reason. The user sees, for example, "no
 //!    suitable node (insufficient memory on 2 nodes)".
@@ -11,7 +11,23 @@
 //!
 //! The scheduler is independent of slots, rollouts and time. A caller that places several tasks
 //! must call [`Scheduler::reserve`] after each placement. `node` describes a candidate node, and
-//! `reservations` tracks the resources in use on it.
+//! `reservations` tracks the resources in use on each node.
+//!
+//! # Terms
+//!
+//! - **Placement**: the selection of a node for one new task.
+//! - **Ready**: a node accepts new tasks. See [`NodeInfo::is_ready`].
+//! - **Reservation**: the CPUs, memory, generic resources and host ports that one task holds on its
+//!   node. A reservation is **deferred** while its task waits for another task on that node to end.
+//! - **Generic resource**: a countable resource that a node advertises, such as a GPU.
+//! - **Allocation**: the sum of all reservations on one node. The **usage** is the part of the
+//!   allocation that counts against one request.
+//! - **Load**: a score for how busy a node is, based on its task count and reservations.
+//! - **Spread preference**: a node attribute, such as a zone label, over whose values a service's
+//!   tasks are distributed evenly.
+//! - **Update order**: with **stop-first**, the replaced task stops before the new task starts.
+//!   With **start-first**, the new task starts first, so both tasks run for a while.
+//! - **Evict**: to stop a running task because its node is no longer suitable.
 
 mod filter;
 mod node;
@@ -46,7 +62,8 @@ pub struct PlacementRequest<'r> {
     pub replaces: Option<ReplacedTask<'r>>,
 }
 
-/// The task that a new task replaces. Its reservation must not have been released yet.
+/// The task that a new task replaces. The replaced task's reservation must not have been released
+/// yet.
 ///
 /// The replaced task never counts toward the maximum number of replicas per node. Otherwise a
 /// start-first update could not proceed on a full node (moby#40797).
@@ -54,8 +71,8 @@ pub struct PlacementRequest<'r> {
 pub struct ReplacedTask<'r> {
     /// The node that the replaced task runs on.
     pub node: NodeId,
-    /// The replaced task's spec, if that task stops before the new one starts. The new task may
-    /// then reuse its resources and host ports.
+    /// The replaced task's spec, if the update order is stop-first. The new task may then reuse the
+    /// replaced task's resources and host ports.
     ///
     /// Also `None` if the spec is no longer available. Such a task has no reservation to reuse.
     pub released_spec: Option<&'r ServiceSpec>,

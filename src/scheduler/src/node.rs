@@ -23,9 +23,9 @@ pub struct NodeInfo {
 pub enum NotReadyReason {
     /// An operator removed the node from the cluster.
     Removed,
-    /// The failure detector declared the node down.
+    /// The failure detector marked the node as down.
     Down,
-    /// The agent announced a restart and has not returned yet.
+    /// The node is away: its agent is expected to restart and has not returned yet.
     Away,
     /// The failure detector suspects that the node is down.
     Suspect,
@@ -40,7 +40,7 @@ pub enum NotReadyReason {
 }
 
 impl NodeInfo {
-    /// Returns whether the node accepts new tasks: it is alive and active, and its engine is
+    /// Returns whether the node accepts new tasks: the node is alive and active, and its engine is
     /// reachable.
     ///
     /// The rules for tasks that already run are less strict. See

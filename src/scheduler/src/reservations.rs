@@ -42,8 +42,8 @@ impl Reservation {
 pub struct ServiceReservations {
     /// Number of tasks.
     pub count: u32,
-    /// Each distinct reservation with its task count. There is usually one, or two during an update
-    /// that changes it.
+    /// Each distinct reservation with its task count. There is usually one distinct reservation, or
+    /// two during an update that changes the spec's reservation.
     reservations: Vec<(Reservation, u32)>,
 }
 
@@ -101,8 +101,8 @@ struct DeferredResources {
     generic: GenericResources,
 }
 
-/// A node's usage as it applies to one request. It excludes the task that is being replaced or
-/// checked.
+/// A node's usage as it applies to one request. The usage excludes the task that is being replaced
+/// or checked.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeUsage<'r> {
     /// Number of tasks of the requesting service.
@@ -230,7 +230,8 @@ impl<'a> NodeAllocation<'a> {
         self.generic.get(kind).copied().unwrap_or_default().saturating_sub(freed.sum())
     }
 
-    /// Returns whether `port` is in use by a task that does not release it for this request.
+    /// Returns whether `port` is in use by a task other than a replaced task that stops before the
+    /// new task starts.
     pub fn is_port_taken(&self, usage: &NodeUsage<'_>, port: Port) -> bool {
         let freed = u32::from(usage.freed_ports.contains(&port));
         self.ports.get(&port).is_some_and(|task_count| *task_count > freed)

@@ -74,8 +74,8 @@ pub fn placement_request(service: ServiceId, spec: &ServiceSpec) -> PlacementReq
     PlacementRequest { service, spec, recent_failures: &NO_FAILURES, replaces: None }
 }
 
-/// Marks `request` as replacing a task on `node`. `released_spec` is that task's spec if it stops
-/// first.
+/// Marks `request` as replacing a task on `node`. `released_spec` is the replaced task's spec if
+/// the update order is stop-first, and `None` otherwise.
 pub fn replacing<'r>(
     request: PlacementRequest<'r>,
     node: NodeId,

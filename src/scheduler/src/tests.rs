@@ -110,8 +110,8 @@ fn generic_resources_are_limited_to_what_nodes_advertise() {
         "no suitable node (insufficient gpu on 3 nodes)"
     );
     assert_eq!(scheduler.check_running_task(id(2), &one_gpu), Ok(()), "a running task keeps its resource");
-    // A replacement may reuse the units of the task that it replaces. Without them, two GPUs fit on
-    // no node.
+    // A replacement may reuse the units of the task that it replaces. Without those units, two GPUs
+    // fit on no node.
     scheduler.release(id(2), service(1), &one_gpu);
     assert!(scheduler.select_node(&placement_request(service(1), &two_gpus)).is_err());
     let replacement = PlacementRequest {

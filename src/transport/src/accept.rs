@@ -1,7 +1,8 @@
 //! Accept loop for incoming QUIC connections.
 //!
-//! Each connection passes the connection limiter and then the TLS handshake. Its ALPN protocol then
-//! selects the member hello or the join server. No application data is read before that.
+//! Each connection passes the connection limiter and then the TLS handshake. The negotiated ALPN
+//! protocol then selects the next step: the hello exchange for a member, or the join server for a
+//! joining node. No application data is read before that step.
 
 use super::close_reason::{self, close};
 use super::state::{MAX_HANDSHAKES, NetState};

@@ -9,9 +9,9 @@ pub const STOPPING: VarInt = VarInt::from_u32(1);
 pub const NO_CERTIFICATE: VarInt = VarInt::from_u32(2);
 /// The remote node was removed from the cluster.
 pub const BANNED: VarInt = VarInt::from_u32(3);
-/// Another connection between the two nodes is used instead.
+/// Another link between the two nodes is used instead.
 pub const DUPLICATE_LINK: VarInt = VarInt::from_u32(4);
-/// The remote agent restarted and opened a new connection.
+/// The remote agent restarted and opened a new link.
 pub const SUPERSEDED: VarInt = VarInt::from_u32(5);
 /// The remote side violated the protocol.
 pub const PROTOCOL_VIOLATION: VarInt = VarInt::from_u32(6);

@@ -1,9 +1,9 @@
 //! Outgoing connections to members.
 //!
-//! TLS authenticates the remote node, and then both sides send a hello. The hello confirms to the
-//! dialer that it was accepted: in TLS 1.3, the client finishes before the server has verified the
-//! client's certificate. The hello also identifies each side's agent process, so that restarts are
-//! detected.
+//! TLS authenticates the remote node, and then both sides send a hello. The server's hello confirms
+//! that the server accepted the client: in TLS 1.3, the client finishes before the server has
+//! verified the client's certificate. Each hello also contains the sender's instance id, so that
+//! restarts are detected.
 
 use super::close_reason::{ConnectFailure, classify};
 use super::links::Link;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 const MAX_HELLO_BYTES: usize = 64;
 
-/// The content of the first unidirectional stream in each direction.
+/// A hello: the content of the first unidirectional stream in each direction.
 #[derive(Debug, Serialize, Deserialize)]
 struct Hello {
     instance: u64,
@@ -45,7 +45,7 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
             .connect_with(credentials.client, addr, &name)
             .map_err(|e| ConnectFailure::Unreachable(format!("cannot connect: {e}")))?;
         let conn = connecting.await.map_err(|e| distrust_unauthenticated(classify(&e)))?;
-        // The TLS verifier has already checked this. Check again as defense in depth.
+        // The TLS verifier has already checked the node id. Check again as defense in depth.
         if tls::authenticated_node(&conn) != Some(node) {
             return Err(ConnectFailure::Rejected("a different node responded at that address".to_owned()));
         }
@@ -68,7 +68,7 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
 }
 
 /// Downgrades a removal notice that arrived before the peer was authenticated. An on-path attacker
-/// can forge it, so it must not trigger the actions of a removed node.
+/// can forge such a notice, so the notice must not trigger the actions of a removed node.
 fn distrust_unauthenticated(failure: ConnectFailure) -> ConnectFailure {
     match failure {
         ConnectFailure::Removed => {
@@ -78,7 +78,7 @@ fn distrust_unauthenticated(failure: ConnectFailure) -> ConnectFailure {
     }
 }
 
-/// Sends this process's `instance` id and returns the peer's.
+/// Sends this process's instance id in a hello, and returns the instance id from the peer's hello.
 pub async fn exchange_hellos(conn: &Connection, instance: u64) -> Result<u64, ConnectFailure> {
     let connection_lost = |e: ConnectionError| classify(&e);
     let protocol_violation = |detail: &str| ConnectFailure::Rejected(format!("protocol violation ({detail})"));

@@ -58,9 +58,9 @@ pub(super) enum JoinResponse {
     /// The node was admitted.
     Accepted(Box<JoinGrant>),
     /// The node was rejected. Contains a message for the operator.
-    Refused(String),
-    /// Like `Refused`, but the cause is a wrong token.
-    TokenRefused(String),
+    Rejected(String),
+    /// Like `Rejected`, but the cause is a wrong token.
+    TokenRejected(String),
 }
 
 /// The credentials and the cluster state for an admitted node.
@@ -125,7 +125,7 @@ pub enum JoinError {
     },
     /// The server rejected the connection or the request.
     #[error("refused by {addr}: {reason}")]
-    Refused {
+    Rejected {
         /// The server's address.
         addr: SocketAddr,
         /// The server's reason, safe to print.
@@ -133,7 +133,7 @@ pub enum JoinError {
     },
     /// The token is wrong, or this address has sent too many wrong tokens.
     #[error("refused by {addr}: {reason}")]
-    TokenRefused {
+    TokenRejected {
         /// The server's address.
         addr: SocketAddr,
         /// The server's reason, safe to print.
@@ -222,9 +222,9 @@ async fn exchange(addr: SocketAddr, token: &Token, request: &JoinRequest) -> Res
     let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
     match result? {
         JoinResponse::Accepted(grant) => Ok(grant),
-        JoinResponse::Refused(reason) => Err(JoinError::Refused { addr, reason: printable(reason.as_bytes()) }),
-        JoinResponse::TokenRefused(reason) => {
-            Err(JoinError::TokenRefused { addr, reason: printable(reason.as_bytes()) })
+        JoinResponse::Rejected(reason) => Err(JoinError::Rejected { addr, reason: printable(reason.as_bytes()) }),
+        JoinResponse::TokenRejected(reason) => {
+            Err(JoinError::TokenRejected { addr, reason: printable(reason.as_bytes()) })
         }
     }
 }
@@ -294,6 +294,6 @@ fn to_join_error(addr: SocketAddr, failure: ConnectFailure) -> JoinError {
         ConnectFailure::Unreachable(reason) => {
             unreachable_error(addr, format!("{reason} (check that the agent is running and that its UDP port is open)"))
         }
-        other => JoinError::Refused { addr, reason: other.to_string() },
+        other => JoinError::Rejected { addr, reason: other.to_string() },
     }
 }

@@ -21,9 +21,9 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The reason why a join request is refused. The client receives its text.
+/// The reason why a join request is rejected. The client receives the error message.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum RequestRejection {
     #[error("too many wrong tokens from {ip}: try again in {} s", wait.as_secs() + 1)]
     RateLimited { ip: IpAddr, wait: Duration },
     #[error("cannot read the request: {0}")]
@@ -65,8 +65,10 @@ async fn exchange(state: &NetState, conn: &Connection, from: SocketAddr) -> Opti
         Err(reason) => {
             state.log_rejection(from, &format!("join request: {reason}"));
             match reason {
-                Refusal::WrongToken | Refusal::RateLimited { .. } => JoinResponse::TokenRefused(reason.to_string()),
-                _ => JoinResponse::Refused(reason.to_string()),
+                RequestRejection::WrongToken | RequestRejection::RateLimited { .. } => {
+                    JoinResponse::TokenRejected(reason.to_string())
+                }
+                _ => JoinResponse::Rejected(reason.to_string()),
             }
         }
     };
@@ -77,16 +79,16 @@ async fn exchange(state: &NetState, conn: &Connection, from: SocketAddr) -> Opti
     Some(())
 }
 
-async fn handle_request(state: &NetState, bytes: &[u8], from: SocketAddr) -> Result<JoinGrant, Refusal> {
+async fn handle_request(state: &NetState, bytes: &[u8], from: SocketAddr) -> Result<JoinGrant, RequestRejection> {
     let source = from.ip();
     if let Some(wait) = rate_limiter(state).blocked_for(source, Instant::now()) {
-        return Err(Refusal::RateLimited { ip: source, wait });
+        return Err(RequestRejection::RateLimited { ip: source, wait });
     }
-    let request: JoinRequest = codec::decode(bytes, MAX_JOIN_REQUEST_BYTES).map_err(Refusal::Malformed)?;
+    let request: JoinRequest = codec::decode(bytes, MAX_JOIN_REQUEST_BYTES).map_err(RequestRejection::Malformed)?;
     validate(&request)?;
     let node = request.node;
     if node == state.local_id || state.banned.contains(node) {
-        return Err(Refusal::NodeIdInUse);
+        return Err(RequestRejection::NodeIdInUse);
     }
     let addr =
         if request.addr.ip().is_unspecified() { SocketAddr::new(source, request.addr.port()) } else { request.addr };
@@ -97,25 +99,25 @@ async fn handle_request(state: &NetState, bytes: &[u8], from: SocketAddr) -> Res
 }
 
 /// Validates the hostname and the port before the request is passed to the agent.
-fn validate(request: &JoinRequest) -> Result<(), Refusal> {
+fn validate(request: &JoinRequest) -> Result<(), RequestRejection> {
     let hostname = &request.hostname;
     if hostname.is_empty() || hostname.len() > MAX_HOSTNAME_BYTES || hostname.chars().any(char::is_control) {
-        return Err(Refusal::InvalidHostname);
+        return Err(RequestRejection::InvalidHostname);
     }
     if request.addr.port() == 0 {
-        return Err(Refusal::NoPort);
+        return Err(RequestRejection::NoPort);
     }
     Ok(())
 }
 
-fn handle_rejection(state: &NetState, from: SocketAddr, rejection: JoinRejection) -> Refusal {
+fn handle_rejection(state: &NetState, from: SocketAddr, rejection: JoinRejection) -> RequestRejection {
     match rejection {
-        JoinRejection::Other(reason) => Refusal::RejectedByAgent { reason },
+        JoinRejection::Other(reason) => RequestRejection::RejectedByAgent { reason },
         JoinRejection::WrongToken => {
             if rate_limiter(state).record_failure(from.ip(), Instant::now()) {
                 tracing::warn!(source = %from.ip(), "too many wrong join tokens; temporarily blocking joins from this source");
             }
-            Refusal::WrongToken
+            RequestRejection::WrongToken
         }
     }
 }
@@ -126,10 +128,10 @@ fn build_grant(
     node: peer_model::ids::NodeId,
     members: Vec<MemberEntry>,
     from: SocketAddr,
-) -> Result<JoinGrant, Refusal> {
+) -> Result<JoinGrant, RequestRejection> {
     let identity = state.credentials().identity;
     // The certificate request is parsed only here, after the secret was verified.
-    let cert_pem = identity.admit(node, csr_der, wall()).map_err(Refusal::Certificate)?;
+    let cert_pem = identity.admit(node, csr_der, wall()).map_err(RequestRejection::Certificate)?;
     Ok(JoinGrant {
         cluster: identity.cluster(),
         ca_pem: identity.pem().ca.clone(),

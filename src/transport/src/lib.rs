@@ -2,14 +2,37 @@
 //!
 //! - The sender of a message is identified only by the certificate of its connection.
 //! - Sending is best effort and never blocks. Queues are bounded and drop their oldest messages.
-//! - Connections are opened on demand and then kept open.
+//! - Links are opened on demand and then kept open.
 //! - Messages are opaque bytes to this crate.
 //!
 //! `dial` and `accept` create links, `recv` reads from them, and `send` writes to them.
-//! `maintenance` checks them periodically, and `state` tracks them. `join_client` and `join_server`
-//! implement joining a cluster, with `join_rate_limit` against guessed tokens. `tls` and
-//! `quic_config` configure connections, and `close_reason` classifies their errors. [`interface`]
-//! parses address arguments.
+//! `maintenance` checks links periodically, and `state` tracks them. `join_client` and
+//! `join_server` implement joining a cluster, with `join_rate_limit` against guessed tokens. `tls`
+//! and `quic_config` configure connections, and `close_reason` classifies their errors.
+//! [`interface`] parses address arguments.
+//!
+//! # Terms
+//!
+//! - **Peer**: the remote node. To **dial** a peer is to open a connection to that peer.
+//! - **Connection**: any QUIC connection, including an unauthenticated connection and a connection
+//!   from a joining node.
+//! - **Link**: a connection between two members that has completed mutual TLS authentication and
+//!   the hello exchange. Only links carry messages and tunnels. A link is **live** until either
+//!   side closes it or it times out.
+//! - **Hello**: the first data that each member sends after the TLS handshake. A hello contains the
+//!   sender's instance id.
+//! - **Instance id** (`instance`): a random number that the transport chooses at startup, to
+//!   distinguish two agent processes with the same node id. A generation cannot do that: it is a
+//!   persisted counter, so a copied data directory repeats it, and a membership rejoin increases it
+//!   without a new process. Instance ids have no order and are never persisted. An instance is
+//!   **superseded** when another instance of the same node establishes a link.
+//! - **Message**: a byte string that is sent in one datagram or one unidirectional stream.
+//! - **Tunnel**: a bidirectional stream on a link, which the caller reads and writes directly.
+//! - **Rejected**: one side declined a connection or a request. In contrast, an **unreachable**
+//!   peer did not respond.
+//! - **Banned**: removed from the cluster. All connections with a banned node are rejected.
+//! - **Port probe**: a UDP packet that tests whether the peer's host reports the agent's port as
+//!   closed.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
@@ -95,12 +118,14 @@ pub struct Timing {
     pub keep_alive: Duration,
     /// A link that receives nothing for this long is closed. Must be several times `keep_alive`.
     pub idle: Duration,
-    /// Time limit from the first packet to the hello. The default allows three retransmissions.
+    /// Time limit for establishing a link: the TLS handshake and the hello exchange. For an
+    /// incoming connection, the limit applies to each step separately. The default allows three
+    /// retransmissions.
     pub handshake: Duration,
-    /// Time limit for transferring one message. If it is too short, large messages never cross slow
-    /// networks.
+    /// Time limit for transferring one message. If the limit is too short, large messages never
+    /// cross slow networks.
     pub message: Duration,
-    /// Idle time after which a duplicate connection to a node is closed.
+    /// Idle time after which a duplicate link to a node is closed.
     pub linger: Duration,
 }
 
@@ -126,12 +151,12 @@ pub enum NetEvent {
         /// The encoded message.
         bytes: Vec<u8>,
     },
-    /// The first connection to a node was established.
+    /// The first link to a node was established.
     LinkUp {
         /// The remote node.
         node: NodeId,
     },
-    /// The last connection to a node was closed.
+    /// The last link to a node was closed.
     LinkLost {
         /// The remote node.
         node: NodeId,
@@ -142,7 +167,7 @@ pub enum NetEvent {
         /// The node whose agent is not running.
         node: NodeId,
     },
-    /// A member opened a bidirectional stream. The receiver of this event reads its header.
+    /// A member opened a bidirectional stream. The agent must read the tunnel's header from `recv`.
     Tunnel {
         /// The authenticated node that opened the stream.
         from: NodeId,
@@ -151,9 +176,9 @@ pub enum NetEvent {
         /// The receiving half.
         recv: RecvStream,
     },
-    /// A node rejected a connection from this node. Repeated dials send it again only if the reason
-    /// changes.
-    Refused {
+    /// A node rejected a connection from this node. Repeated dials emit this event again only if
+    /// the reason changes.
+    Rejected {
         /// The remote node.
         by: NodeId,
         /// True if the remote node reports that this node was removed from the cluster.
@@ -225,7 +250,7 @@ pub struct TunnelError {
     pub reason: String,
 }
 
-/// Handle to the transport. Clones are cheap. Connections stay open until [`Net::close`].
+/// Handle to the transport. Clones are cheap. Links stay open until [`Net::close`].
 #[derive(Clone)]
 pub struct Net {
     state: Arc<NetState>,
@@ -267,8 +292,8 @@ impl Net {
     }
 
     /// Sends a message without blocking. With `datagram`, uses a QUIC datagram if the message fits.
-    /// The message is lost if it is too large, the node is unreachable, its queue overflows, or its
-    /// connection fails.
+    /// The message is lost if it is too large, the node is unreachable, the node's send queue
+    /// overflows, or the link fails.
     pub fn send(&self, to: NodeId, addr: SocketAddr, bytes: Vec<u8>, datagram: bool) {
         if bytes.len() > MAX_MESSAGE_BYTES {
             return tracing::error!(%to, "dropped a message of {} bytes: the limit is {MAX_MESSAGE_BYTES}", bytes.len());
@@ -283,12 +308,13 @@ impl Net {
         self.state.enqueue(to, addr, OutgoingMessage { bytes, datagram, failed_attempts: 0 });
     }
 
-    /// Closes the connections to `nodes` and rejects future ones. A ban cannot be lifted.
+    /// Closes the links to `nodes` and rejects future connections with those nodes. A ban cannot be
+    /// lifted.
     pub fn ban(&self, nodes: &BTreeSet<NodeId>) {
         self.state.ban(nodes);
     }
 
-    /// Opens a bidirectional stream to a node, and connects first if necessary.
+    /// Opens a tunnel to a node, and dials first if necessary.
     ///
     /// # Errors
     /// Fails if the node is banned or unreachable, if the transport is closing, or after twice the
@@ -305,7 +331,7 @@ impl Net {
                         // This fails if the peer was banned. The next iteration detects that.
                         let _ = changed.changed().await;
                     }
-                    // If the link has just closed, the next iteration skips it.
+                    // If the link has just closed, the next iteration skips that link.
                     LinkLookup::Ready(link) => match link.conn.open_bi().await {
                         Ok(streams) => return Ok(streams),
                         Err(e) => tracing::debug!(%to, "failed to open a stream: {}", close_reason::classify(&e)),
@@ -330,23 +356,23 @@ impl Net {
         self.state.endpoint.local_addr()
     }
 
-    /// Returns true if there is a live connection to `node`.
+    /// Returns true if there is a live link to `node`.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.state.link(node).is_some()
     }
 
-    /// Returns the number of connections to `node`. It is usually one, and briefly two after both
+    /// Returns the number of links to `node`. The number is usually one, and briefly two after both
     /// sides dialed at the same time.
     pub fn connection_count(&self, node: NodeId) -> usize {
         self.state.connection_count(node)
     }
 
-    /// Returns the estimated round-trip time to `node`, or `None` without a connection.
+    /// Returns the estimated round-trip time to `node`, or `None` without a link.
     pub fn rtt(&self, node: NodeId) -> Option<Duration> {
         self.state.link(node).map(|link| link.conn.rtt())
     }
 
-    /// Returns the remote address of the connection to `node`, or `None` without a connection.
+    /// Returns the remote address of the link to `node`, or `None` without a link.
     pub fn remote_addr(&self, node: NodeId) -> Option<SocketAddr> {
         self.state.link(node).map(|link| link.remote_addr())
     }

@@ -1,10 +1,10 @@
 //! Table of links and send queues, per peer.
 //!
-//! This is plain data under one lock. [`super::NetState`] operates on it.
+//! The table is plain data under one lock, and [`super::NetState`] operates on the table.
 //!
-//! Two nodes that dial each other at the same time get two connections. Both are read. The one
-//! opened by the node with the lower id is preferred for sending. The node that opened the other
-//! one closes it after it has been idle for a while.
+//! Two nodes that dial each other at the same time get two links. Both links are read. The link
+//! opened by the node with the lower id is preferred for sending. The other link is a duplicate.
+//! The node that opened the duplicate closes it after an idle time of `Timing::linger`.
 
 use super::close_reason::ConnectFailure;
 use bytes::Bytes;
@@ -18,15 +18,15 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-/// Maximum number of queued messages per peer. Beyond it, the oldest are dropped.
+/// Maximum number of queued messages per peer. Beyond this limit, the oldest messages are dropped.
 pub const MAX_QUEUED: usize = 1_024;
-/// Maximum number of queued bytes per peer. Beyond it, the oldest messages are dropped.
+/// Maximum number of queued bytes per peer. Beyond this limit, the oldest messages are dropped.
 pub const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of sent but unacknowledged bytes per peer.
 pub const MAX_IN_FLIGHT_BYTES: usize = 16 * 1024 * 1024;
-/// Maximum number of concurrent connections per peer.
+/// Maximum number of concurrent links per peer.
 const MAX_LINKS: usize = 8;
-/// Number of previous agent processes that are remembered per peer.
+/// Number of superseded instance ids that are remembered per peer.
 const MAX_SUPERSEDED_INSTANCES: usize = 4;
 /// Size of the peer table at which idle peers are removed.
 const MAX_PEERS: usize = 2 * peer_model::limits::MAX_MEMBERS;
@@ -34,7 +34,7 @@ const MAX_PEERS: usize = 2 * peer_model::limits::MAX_MEMBERS;
 const _: () = assert!(MAX_QUEUED_BYTES >= peer_model::limits::MAX_MESSAGE_BYTES);
 const _: () = assert!(MAX_IN_FLIGHT_BYTES >= peer_model::limits::MAX_MESSAGE_BYTES);
 
-/// A mutually authenticated connection to a member.
+/// A connection to a member that has completed mutual authentication and the hello exchange.
 #[derive(Debug)]
 pub struct Link {
     /// The QUIC connection.
@@ -43,7 +43,7 @@ pub struct Link {
     pub node: NodeId,
     /// The node that dialed: either the local or the remote node.
     pub opened_by: NodeId,
-    /// The random id of the remote agent process. It changes on every restart.
+    /// The instance id of the remote agent process.
     pub instance: u64,
     /// A local id that increases in order of creation.
     pub id: u64,
@@ -104,7 +104,7 @@ pub struct OutgoingMessage {
     pub bytes: Bytes,
     /// If true, the message is sent as a QUIC datagram when it fits.
     pub datagram: bool,
-    /// Number of send attempts that failed because the connection closed.
+    /// Number of send attempts that failed because the link closed.
     pub failed_attempts: u8,
 }
 
@@ -152,7 +152,7 @@ impl SendQueue {
     }
 }
 
-/// The connections and the send state for one remote node.
+/// The links and the send state for one remote node.
 #[derive(Debug)]
 pub struct Peer {
     /// The address that was last given for the node.
@@ -166,7 +166,7 @@ pub struct Peer {
     pub queue: SendQueue,
     /// True while a task is sending the queued messages.
     pub sending: bool,
-    /// True while a task is opening a connection.
+    /// True while a task is dialing the peer.
     pub dialing: bool,
     /// The earliest time at which a message may trigger a new dial after a failure.
     pub retry_at: Option<Instant>,
@@ -202,14 +202,14 @@ impl Peer {
         self.links.iter().filter(|link| link.is_live()).min_by_key(|link| link.rank()).cloned()
     }
 
-    /// Records a connection from `instance`. Returns how often it has connected since it was
-    /// superseded, including this time, or 0 if it was not superseded.
+    /// Records a connection from `instance`. Returns how often that instance has connected since
+    /// being superseded, including this time. Returns 0 if the instance is not superseded.
     ///
     /// One such connection can be a late arrival from a process that has exited. More than one
     /// means that two agents run as the same node.
     pub fn record_superseded_reconnect(&mut self, instance: u64) -> u32 {
         if self.preferred_link().is_none() {
-            // The process that superseded this one is disconnected, so accept this one again.
+            // No other instance has a live link, so accept `instance` again.
             self.superseded_instances.retain(|(known_instance, _)| *known_instance != instance);
             return 0;
         }
@@ -252,8 +252,8 @@ impl Peer {
         self.links.len() < before
     }
 
-    /// Returns true if this node opened `link`, it has been idle for `linger`, and a preferred link
-    /// exists.
+    /// Returns true if this node opened `link`, the link has been idle for `linger`, and a
+    /// preferred link exists.
     pub fn is_redundant(&self, link: &Link, local_id: NodeId, linger: Duration) -> bool {
         link.opened_by == local_id
             && link.is_idle_for(linger)

@@ -1,4 +1,5 @@
-//! Periodic link maintenance: closes duplicate links and probes peers that have stopped responding.
+//! Periodic link maintenance: closes duplicate links and sends port probes to peers that have
+//! stopped responding.
 
 use super::links::Link;
 use super::state::NetState;
@@ -43,14 +44,14 @@ fn check_links(state: &NetState, previous: &BTreeMap<u64, Traffic>) -> BTreeMap<
         let is_unresponsive = traffic.sent > before.sent && traffic.received == before.received;
         current.insert(link.id, traffic);
         if is_unresponsive && !link.probing.swap(true, Ordering::Relaxed) {
-            state.tasks.spawn(probe_peer(link));
+            state.tasks.spawn(probe_port(link));
         }
     }
     current
 }
 
 /// Closes `link` if the peer's host reports that the agent's port is closed.
-async fn probe_peer(link: Arc<Link>) {
+async fn probe_port(link: Arc<Link>) {
     if port_probe::is_closed(link.remote_addr()).await {
         close_reason::close(&link.conn, close_reason::PORT_CLOSED);
     }

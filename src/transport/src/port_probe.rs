@@ -1,8 +1,8 @@
-//! Probe that detects a dead agent on a running host.
+//! Probe that detects a stopped agent on a running host.
 //!
 //! The host responds to UDP on a closed port with ICMP "port unreachable", which QUIC ignores. A
-//! connected UDP socket reports it as an error. Sending one byte from such a socket detects a
-//! killed agent within a second, long before the idle timeout.
+//! connected UDP socket reports the ICMP message as an error. Sending one byte from such a socket
+//! detects a killed agent within a second, long before the idle timeout.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,7 +29,7 @@ pub async fn is_closed(addr: SocketAddr) -> bool {
     matches!(result, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Probes the port once. Completes if it is closed, and never completes otherwise.
+/// Probes the port once. Completes if the port is closed, and never completes otherwise.
 pub async fn complete_if_closed(addr: SocketAddr) {
     if !is_closed(addr).await {
         std::future::pending::<()>().await;

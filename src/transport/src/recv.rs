@@ -63,7 +63,7 @@ async fn read_message(state: Arc<NetState>, link: Arc<Link>, mut recv: RecvStrea
             // This fails only if the stream has already ended.
             let _ = recv.stop(STREAM_TOO_LARGE);
         }
-        // The sender reset the stream, or the connection closed.
+        // The sender reset the stream, or the link closed.
         Ok(Err(ReadToEndError::Read(_))) => {}
         Err(_) => {
             tracing::warn!(%node, "timed out receiving a message");

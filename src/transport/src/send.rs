@@ -29,8 +29,8 @@ pub async fn run(state: Arc<NetState>, node: NodeId) {
     }
 }
 
-/// Sends `bytes` as a datagram. Returns false if it is too large, the send buffer is full, or
-/// sending fails.
+/// Sends `bytes` as a datagram. Returns false if the message is too large, the send buffer is full,
+/// or sending fails.
 pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
     let fits = link.conn.max_datagram_size().is_some_and(|max| bytes.len() <= max);
     let has_capacity = link.conn.datagram_send_buffer_space() >= bytes.len();
@@ -61,7 +61,8 @@ async fn send_message(state: &Arc<NetState>, link: Arc<Link>, item: OutgoingMess
     }
 }
 
-/// Writes one message. Holds the in-flight permit until the peer has acknowledged all of it.
+/// Writes one message. Holds the in-flight permit until the peer has acknowledged the whole
+/// message.
 async fn write(
     state: Arc<NetState>,
     link: Arc<Link>,
@@ -76,7 +77,7 @@ async fn write(
     };
     match timeout(state.timing.message, transfer).await {
         Ok(Some(code)) => tracing::warn!(node = %link.node, code = code.into_inner(), "the peer rejected a message"),
-        // The peer received the message, or the connection closed.
+        // The peer received the message, or the link closed.
         Ok(None) => {}
         Err(_) => {
             tracing::warn!(node = %link.node, "timed out sending a message");

@@ -28,8 +28,8 @@ const RETRY_AFTER_UNREACHABLE: Duration = Duration::from_millis(100);
 const RETRY_AFTER_REJECTION: Duration = Duration::from_secs(1);
 /// Minimum interval between dials to a node's new address while its old link is still open.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent incoming handshakes. Above half of it, clients must first validate
-/// their address with a QUIC retry.
+/// Maximum number of concurrent incoming handshakes. Above half of this limit, clients must first
+/// validate their address with a QUIC retry.
 pub const MAX_HANDSHAKES: usize = 256;
 /// Maximum number of concurrent joins.
 pub const MAX_JOINS: usize = 32;
@@ -38,7 +38,7 @@ pub const MAX_JOINS: usize = 32;
 pub struct NetState {
     /// This node's id.
     pub local_id: NodeId,
-    /// The random id of this agent process, sent in the hello of each link.
+    /// The instance id of this agent process, sent to the peer in every hello.
     pub instance: u64,
     /// The QUIC endpoint for incoming and outgoing connections.
     pub endpoint: Endpoint,
@@ -95,7 +95,8 @@ pub enum SendStep {
         /// The peer's limit on unacknowledged bytes.
         in_flight: Arc<Semaphore>,
     },
-    /// Wait for the dial in progress, and then request the next step.
+    /// A dial is in progress. Wait until this channel signals that the dial has ended or the peer's
+    /// links have changed, and then request the next step.
     Wait(watch::Receiver<()>),
     /// Exit the loop.
     Done,
@@ -105,7 +106,8 @@ pub enum SendStep {
 pub enum LinkLookup {
     /// A live link exists.
     Ready(Arc<Link>),
-    /// A dial is in progress. Wait for the receiver, and then look up the link again.
+    /// A dial is in progress. Wait until this channel signals that the dial has ended or the peer's
+    /// links have changed, and then look up the link again.
     Wait(watch::Receiver<()>),
     /// No link can be established, for the given reason.
     Unavailable(String),
@@ -115,7 +117,7 @@ pub enum LinkLookup {
 pub struct NetStateParams {
     /// This node's identity and client configuration.
     pub credentials: Credentials,
-    /// The random id of this agent process.
+    /// The instance id of this agent process.
     pub instance: u64,
     /// The bound QUIC endpoint.
     pub endpoint: Endpoint,
@@ -247,8 +249,8 @@ impl NetState {
         )
     }
 
-    /// Puts a message back at the front of the queue after its connection closed. A message is
-    /// retried only once.
+    /// Puts a message back at the front of the queue after its link closed. A message is retried
+    /// only once.
     pub fn requeue(&self, node: NodeId, mut item: OutgoingMessage) {
         const MAX_ATTEMPTS: u8 = 2;
         item.failed_attempts += 1;
@@ -285,8 +287,8 @@ impl NetState {
         node == self.local_id || self.banned.contains(node)
     }
 
-    /// Records the peer's address, and dials it if it changed. After a node moves, its old link can
-    /// still look alive to both sides.
+    /// Records the peer's address, and dials the new address if the address changed. After a node
+    /// moves, its old link can still appear live to both sides.
     fn update_addr(self: &Arc<Self>, peer: &mut Peer, node: NodeId, addr: SocketAddr) {
         if peer.addr.replace(addr).is_none_or(|old| old == addr) {
             return;
@@ -335,12 +337,13 @@ impl NetState {
         peer.failure = Some(failure.clone());
         if !is_unreachable {
             let removed = failure == ConnectFailure::Removed;
-            self.emit(NetEvent::Refused { by: node, removed, reason: failure.to_string() });
+            self.emit(NetEvent::Rejected { by: node, removed, reason: failure.to_string() });
         }
     }
 
     /// Registers a mutually authenticated connection as a link and starts its receive loop. Closes
-    /// it instead during shutdown, if the node is banned, or if `instance` was superseded.
+    /// the connection instead during shutdown, if the node is banned, or if `instance` was
+    /// superseded.
     pub fn register(self: &Arc<Self>, conn: Connection, node: NodeId, opened_by: NodeId, instance: u64) {
         let mut peer_table = self.peer_table();
         if opened_by == self.local_id
@@ -377,8 +380,8 @@ impl NetState {
         self.tasks.spawn(recv::run(self.clone(), link));
     }
 
-    /// Removes a closed link. Emits an event if it was the peer's last link, or if the peer closed
-    /// it because this node was removed.
+    /// Removes a closed link. Emits an event if the link was the peer's last link, or if the peer
+    /// closed the link because this node was removed.
     pub fn unregister(&self, link: &Link) {
         let mut peer_table = self.peer_table();
         let Some(peer) = peer_table.peers.get_mut(&link.node) else { return };
@@ -387,11 +390,12 @@ impl NetState {
         }
         let failure = link.conn.close_reason().map(|error| close_reason::classify(&error));
         if failure == Some(ConnectFailure::Removed) {
-            self.emit(NetEvent::Refused { by: link.node, removed: true, reason: ConnectFailure::Removed.to_string() });
+            self.emit(NetEvent::Rejected { by: link.node, removed: true, reason: ConnectFailure::Removed.to_string() });
         }
     }
 
-    /// Returns every link, with a flag that is true if it is a duplicate that should be closed.
+    /// Returns every link, with a flag that is true if the link is a duplicate that should be
+    /// closed.
     pub fn all_links(&self) -> Vec<(Arc<Link>, bool)> {
         let peer_table = self.peer_table();
         let with_redundancy =

@@ -2,8 +2,8 @@
 //!
 //! Members use `peer/1` with mutual authentication. Joining nodes use `peer-join/1`, in which only
 //! the server is authenticated, by the CA digest in the token. One server configuration serves both
-//! protocols. A client certificate is therefore optional here, and [`super::accept`] requires it
-//! once the protocol is known.
+//! protocols. A client certificate is therefore optional here, and [`super::accept`] requires the
+//! certificate once the protocol is known.
 //!
 //! Session resumption is disabled, because it would skip the verifiers and thus the ban list. The
 //! crypto provider is passed explicitly and never installed globally.
@@ -119,10 +119,10 @@ pub fn join_client_config(ca: CaDigest) -> Result<QuicClientConfig, TlsError> {
 }
 
 /// The verifier's message if the server's CA does not match the token.
-/// [`super::close_reason::classify`] matches on it.
+/// [`super::close_reason::classify`] matches on this text.
 pub const WRONG_CA: &str = "the CA does not match the token";
 /// The verifier's message if the server is not the expected node. [`super::close_reason::classify`]
-/// matches on it.
+/// matches on this text.
 pub const WRONG_NODE: &str = "a different node responded at that address";
 /// The verifier's message if a certificate's node id is not derived from its key. Only a member can
 /// have issued such a certificate.

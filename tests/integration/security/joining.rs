@@ -8,7 +8,7 @@ use peer_transport::JoinError;
 
 fn rejection_reason(error: JoinError) -> String {
     match error {
-        JoinError::TokenRefused { reason, .. } => reason,
+        JoinError::TokenRejected { reason, .. } => reason,
         other => panic!("{other:?}"),
     }
 }

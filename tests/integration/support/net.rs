@@ -121,7 +121,7 @@ impl Node {
     /// Waits for a `Refused` event and returns its fields: `by`, `removed` and `reason`.
     pub async fn refused(&mut self) -> (NodeId, bool, String) {
         self.wait("a refusal", |event| match event {
-            NetEvent::Refused { by, removed, reason } => Some((by, removed, reason)),
+            NetEvent::Rejected { by, removed, reason } => Some((by, removed, reason)),
             _ => None,
         })
         .await

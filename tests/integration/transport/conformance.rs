@@ -47,7 +47,7 @@ impl NetDriver for LoopbackCluster {
             {
                 NetEvent::Message { from, bytes } => return LinkEvent::Message { from: self.index_of(from), bytes },
                 NetEvent::LinkLost { node } => return LinkEvent::Lost(self.index_of(node)),
-                NetEvent::LinkUp { .. } | NetEvent::PortClosed { .. } | NetEvent::Refused { .. } => {}
+                NetEvent::LinkUp { .. } | NetEvent::PortClosed { .. } | NetEvent::Rejected { .. } => {}
                 NetEvent::Tunnel { .. } => panic!("unexpected tunnel"),
             }
         }

@@ -85,7 +85,7 @@ async fn wrong_secret_is_rejected_with_reason() {
     let server = start_join_server();
     let token = server.node.identity.token(&generate_secret().unwrap()).unwrap();
     match join_as("box", server.node.addr, &token).await.unwrap_err() {
-        JoinError::TokenRefused { addr, reason } => {
+        JoinError::TokenRejected { addr, reason } => {
             assert_eq!(addr, server.node.addr);
             assert!(reason.starts_with("wrong token"), "{reason}");
         }

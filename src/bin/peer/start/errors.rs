@@ -35,7 +35,7 @@ pub fn to_cli_error(error: anyhow::Error) -> CliError {
         Some(JoinError::UnknownHost { .. }) => {
             cli_error.hint("specify the hostname or address of a cluster node: --join HOST[:PORT]")
         }
-        Some(JoinError::OtherCluster { .. } | JoinError::TokenRefused { .. }) => cli_error.hint(TOKEN_HINT),
+        Some(JoinError::OtherCluster { .. } | JoinError::TokenRejected { .. }) => cli_error.hint(TOKEN_HINT),
         Some(_) => cli_error,
         None if is_addr_in_use(&error) => cli_error.hint("the port is already in use: choose another port"),
         None => cli_error,
@@ -57,7 +57,7 @@ mod tests {
         let addr = SocketAddr::from(([10, 0, 0, 1], 7373));
         let listen = |kind: ErrorKind| NetError::Listen { addr, error: io::Error::from(kind) }.into();
         let join = |error: JoinError| anyhow::Error::new(error).context("--join n1");
-        let wrong_token = JoinError::TokenRefused { addr, reason: "wrong token".to_owned() };
+        let wrong_token = JoinError::TokenRejected { addr, reason: "wrong token".to_owned() };
         let unknown = JoinError::UnknownHost { host: "n1".to_owned(), reason: "no address".to_owned() };
         let port_in_use = anyhow::Error::new(io::Error::from(ErrorKind::AddrInUse)).context("--dashboard 10.0.0.1:80");
         let in_use = DataDirError::InUse { dir: "/d".into(), pid: Some(7) };
@@ -74,7 +74,7 @@ mod tests {
             (in_use.into(), "--data-dir: /d is in use by another agent (pid 7)", Some("--listen-addr")),
             (join(unknown), "--join n1: no such host: n1: no", Some("--join HOST")),
             (join(wrong_token), "--join n1: refused by", Some("peer token")),
-            (join(JoinError::Refused { addr, reason: "duplicate node id".to_owned() }), "--join n1: refused by", None),
+            (join(JoinError::Rejected { addr, reason: "duplicate node id".to_owned() }), "--join n1: refused by", None),
         ];
         for (error, message, hint) in errors {
             let error = to_cli_error(error);

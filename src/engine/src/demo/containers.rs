@@ -118,13 +118,13 @@ impl ContainerStore {
         })
     }
 
-    /// Returns the named container, if it exists. Fails if it has another owner.
+    /// Returns the named container, if it exists. Fails if the container has another owner.
     pub fn find(&self, owner: ContainerOwner, name: &str) -> Result<Option<ObservedContainer>, OpError> {
         self.with_containers(|containers| Ok(containers.get_owned(owner, name)?.map(|c| c.observed.clone())))
     }
 
-    /// Creates a container. Succeeds without change if the same attempt of the task already has
-    /// one.
+    /// Creates a container. Succeeds without change if the same attempt of the task already has a
+    /// container.
     pub fn create(&self, owner: ContainerOwner, plan: &ContainerPlan, host: &Host) -> Result<(), OpError> {
         let reference = &plan.spec.container.image;
         let image = Image::find(reference).map_err(|_| refused(format!("No such image: {reference}")))?;

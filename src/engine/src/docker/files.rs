@@ -2,7 +2,7 @@
 //!
 //! The files are stored in a memory-backed directory that only the agent's user can read, and are
 //! removed with their container. They are never written to disk. If no such directory is available,
-//! creating a container that needs one fails.
+//! creating a container with secrets or configs fails.
 //!
 //! `BASE/NODE/CONTAINER/N` is the N-th file of a container. The engine must see the same mounts as
 //! the agent, which is normally true when both run on one machine.
@@ -109,7 +109,7 @@ impl MountedFiles {
         {
             tracing::warn!(dir = %dir.display(), %error, "cannot remove a container's secrets");
         }
-        // Fails while other containers have files in it.
+        // Fails while other containers have files in the node's directory.
         let _ = fs::remove_dir(&node_dir);
     }
 

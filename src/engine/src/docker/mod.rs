@@ -3,7 +3,8 @@
 //! - Every call opens its own connection, so an engine restart fails only the calls in progress.
 //! - bollard omits the API version from the path, so each engine responds in its newest format.
 //!   Only fields that exist since Docker 20.10 are read.
-//! - Container lists are authoritative. Events are only hints.
+//! - Container lists are authoritative. Docker's events produce change notifications, which trigger
+//!   a new list.
 //! - A container is looked up by name, checked for the ownership labels, and then modified by id.
 
 mod create;
@@ -45,8 +46,8 @@ const STOP_MARGIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A Docker Engine client. Cheap to clone. It caches one owner's containers, so agents that share
-/// an engine each need their own.
+/// A Docker Engine client. Cheap to clone. A client caches one owner's containers, so agents that
+/// share an engine each need their own client.
 #[derive(Clone)]
 pub struct DockerEngine {
     inner: Arc<Inner>,
@@ -159,9 +160,9 @@ impl DockerEngine {
             match self.find(owner, &plan.name).await? {
                 Some(container) if container.task == plan.task && container.attempt == plan.attempt => return Ok(()),
                 Some(_) => return Err(to_op_error(&error)),
-                // The name is reserved by a container that cannot be inspected. It is being
-                // removed, or an earlier request is still creating it, which lasts until its
-                // volumes are populated.
+                // The name is reserved by a container that cannot be inspected. That container is
+                // being removed, or an earlier request is still creating the container, which lasts
+                // until its volumes are populated.
                 None => sleep(backoff).await,
             }
             backoff = (backoff * 2).min(MAX_POLL_INTERVAL);

@@ -1,7 +1,7 @@
 //! Local bridge networks that implement the cluster's networks.
 //!
-//! A bridge is created for its first local container and removed after the last one. It has the
-//! label `peer.network`. A network without that label is never modified.
+//! A bridge is created for its first local container and removed after its last local container. A
+//! bridge has the label `peer.network`. A network without that label is never modified.
 
 use super::{CALL_TIMEOUT, DockerEngine, create, refused, status, to_op_error};
 use bollard::models::{
@@ -32,7 +32,7 @@ impl NetworkReservations {
     }
 }
 
-/// Prevents the removal of some networks until it is dropped.
+/// Prevents the removal of some networks until this guard is dropped.
 pub struct NetworkGuard {
     engine: DockerEngine,
     names: Vec<String>,
@@ -121,7 +121,8 @@ impl DockerEngine {
             }
             match self.client(CALL_TIMEOUT)?.create_network(create_request.clone()).await {
                 Ok(_) => return Ok(()),
-                // Another agent on this engine created it first. Inspect it again.
+                // Another agent on this engine created the network first. Inspect the network
+                // again.
                 Err(error) if status(&error) == Some(409) && !is_last_attempt => {}
                 Err(error) => return Err(to_op_error(&error)),
             }

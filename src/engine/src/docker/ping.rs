@@ -1,7 +1,7 @@
 //! Liveness check of the Docker Engine.
 //!
-//! It runs every two seconds, so the HTTP request is written by hand. A full HTTP client took about
-//! 1 ms per ping, a sixth of an idle agent's CPU time.
+//! The check runs every two seconds, so the HTTP request is written by hand. A full HTTP client
+//! took about 1 ms per ping, a sixth of an idle agent's CPU time.
 
 use peer_model::engine::OpError;
 use std::io::{Error, ErrorKind};
