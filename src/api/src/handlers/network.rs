@@ -337,6 +337,9 @@ fn validate_spec(spec: &NetworkCreateRequest, nodes: &[NodeView]) -> Result<Vec<
             return Err(ApiError::invalid(format!("subnet {subnet} contains the node address {node}: {reason}")));
         }
     }
+    if spec.extra.get("Options").is_some_and(|options| !options.is_null()) {
+        return Err(ApiError::invalid_field("Options", "expected an object whose values are strings"));
+    }
     let options = spec.options.iter().flat_map(|options| options.keys());
     Ok(options
         .filter(|key| *key != MTU)

@@ -168,6 +168,7 @@ async fn standalone_container_requires_attachable_network() {
             "contains the node address",
         ),
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Driver":"foo"}}"#, "IPAM.Driver"),
+        (r#"{"Name":"a","Driver":"overlay","Options":{"encrypted":"","mtu":1400}}"#, "values are strings"),
     ] {
         assert!(post("/v1.41/networks/create", body).await.message().contains(expected), "{expected}");
     }
