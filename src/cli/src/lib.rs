@@ -16,6 +16,7 @@
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change is
 //! pending without a quorum, 130 interrupted.
+#![allow(rustdoc::broken_intra_doc_links, reason = "help texts use brackets for optional parts")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod cert;

@@ -198,7 +198,7 @@ impl Core {
     /// records:
     ///
     /// 6. Permit requests come before the leader, which can then respond to its own requests in
-    /// this pass.
+    ///    this pass.
     /// 7. The leader plans and grants permits.
     /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for the
     ///    latest table version, so that version must already reflect the received records.

@@ -110,7 +110,7 @@ pub fn lookup_field<'f>(table: &[(&str, &'static str)], field: &'f str) -> Optio
     })
 }
 
-/// Returns the last field name in a path: "TargetPort" for "[0].TargetPort". The index is dropped,
+/// Returns the last field name in a path: `TargetPort` for `[0].TargetPort`. The index is dropped,
 /// because the error text identifies the entry.
 pub fn last_field_name(rest: &str) -> Option<&str> {
     rest.rsplit(['.', ']']).find(|part| !part.is_empty() && !part.starts_with('['))
