@@ -194,7 +194,7 @@ async fn service_logs_merge_all_nodes_and_skip_down_node() {
     let Output { code, stdout, stderr } = cli.try_run(0, "service logs web").await;
     assert_eq!(code, Some(0), "{stderr}");
     assert!(stdout.contains("@node1") && stdout.contains("@node2"), "{stdout}");
-    assert!(stderr.contains("@node3") && stderr.contains("are missing: the node is down"), "{stderr}");
+    assert!(stderr.contains("@node3") && stderr.contains("are incomplete: the node is down"), "{stderr}");
     cli.demo.shutdown().await;
 }
 

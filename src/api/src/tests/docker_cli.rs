@@ -277,7 +277,7 @@ async fn service_logs_reports_unreachable_node() {
     assert!(stdout.starts_with("2023-11-14T22:13:20.000000000Z web.1."), "{stdout}");
     assert!(stdout.contains("@node1") && stdout.contains("| line 0"), "{stdout}");
     let missing = stderr.lines().find(|line| line.contains("@node2")).unwrap_or_else(|| panic!("{stderr}"));
-    assert!(missing.contains("are missing: cable cut"), "{missing}");
+    assert!(missing.contains("are incomplete: cable cut"), "{missing}");
     let task = server.run("service ps -q --filter name=web.1 web").await;
     assert_eq!(server.run(&format!("service logs --raw {}", task.trim())).await, "line 0\n");
     assert!(server.run_failing("service logs nothing").await.contains("no such task or service: nothing"));
