@@ -150,6 +150,7 @@ fn task(number: u128, slot: u32) -> Task {
         replaces: None,
         in_rollout: true,
         message: String::new(),
+        addresses: Default::default(),
     }
 }
 

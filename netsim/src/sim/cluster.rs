@@ -132,7 +132,7 @@ impl Cluster {
             addr: SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 2377)),
             agent_version: "sim".to_owned(),
             timing: self.timing,
-            node_ports_enabled: true,
+            network: peer_model::network::NetworkSupport::Unavailable(String::new()),
             durable,
             first_boot: first,
             alloc_record: if self.metrics.is_some() { metrics::intern_record } else { Arc::new },
@@ -145,6 +145,7 @@ impl Cluster {
         let new = |members, join_secret: &str| FirstBoot {
             members,
             join_secret: join_secret.to_owned(),
+            network_settings: Default::default(),
             availability: Availability::Active,
             labels: BTreeMap::new(),
         };
@@ -255,6 +256,7 @@ impl Cluster {
             Effect::Engine { op, operation } => self.engine_submit(ctx, n, op, operation),
             Effect::Publish { version, table } => self.nodes[n].mesh.publish(ctx, &mut self.rng, version, table),
             Effect::AwaitDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
+            Effect::UpdateNetwork { .. } | Effect::AwaitNetworkDrained { .. } => {}
             Effect::Reply { id, reply } => self.requests.handle_reply(ctx, &self.nodes, &mut self.check, n, id, reply),
             Effect::Ban(nodes) => {
                 self.nodes[n].banned = nodes;

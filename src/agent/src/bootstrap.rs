@@ -10,6 +10,7 @@ use peer_core::io::FirstBoot;
 use peer_identity::data_dir::{ADDR as ADDR_FILE, BOOTSTRAP as BOOTSTRAP_FILE};
 use peer_identity::{DataDir, Identity, Token, random};
 use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::network::NetworkSettings;
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::time::WallTime;
 use peer_model::wire::codec;
@@ -91,6 +92,7 @@ fn to_first_boot(bootstrap_file: BootstrapFile, config: &AgentConfig) -> FirstBo
     FirstBoot {
         members: bootstrap_file.members,
         join_secret: bootstrap_file.join_secret,
+        network_settings: NetworkSettings::default(),
         availability: config.availability.unwrap_or(Availability::Active),
         labels: config.labels.clone(),
     }

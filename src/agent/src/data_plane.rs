@@ -90,9 +90,9 @@ async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<
 }
 
 impl DataPlaneSelection {
-    /// Returns whether other nodes' kernels may send traffic directly to this node's node ports.
-    pub fn accepts_node_port_traffic(&self, addr: SocketAddr) -> bool {
-        matches!(self, DataPlaneSelection::Kernel { unencrypted: true, .. }) && addr.is_ipv4()
+    /// Returns whether the kernel forwards traffic from the ingress network to local replicas.
+    pub fn accepts_ingress(&self) -> bool {
+        matches!(self, DataPlaneSelection::Kernel { .. })
     }
 
     /// Returns a short description for status output.

@@ -4,13 +4,15 @@
 //! no lock and never awaits while it handles an event.
 //!
 //! - `run` is the lifecycle of the process, and `options` holds its configuration.
-//! - `preflight`, `bootstrap`, `data_plane` and `api_tls` are steps of the startup.
+//! - `preflight`, `bootstrap`, `data_plane`, `cluster_network` and `api_tls` are steps of the
+//!   startup.
 //! - [`trace`] records the agent's events in a file.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod api_tls;
 mod bootstrap;
+mod cluster_network;
 mod data_plane;
 mod options;
 mod preflight;
@@ -31,7 +33,7 @@ use peer_api::logs::{self, LogService, LogSource};
 use peer_api::{Api, ModeSwitch};
 use peer_core::Core;
 use peer_core::inspect::PersistedState;
-use peer_core::io::{Boot, Effect, Event, MeshEvent, Notice, Reply, Request, RequestId};
+use peer_core::io::{Boot, Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestId};
 use peer_dashboard::node_stats::{self, NodeStats};
 use peer_dashboard::{DashboardServer, DashboardSources, MetricsRecorder, NoticeCounters};
 use peer_engine::{AnyEngine, Bridges, EngineHandle};
@@ -42,6 +44,7 @@ use peer_mesh::{DataPlane, TunnelFuture, TunnelOpener};
 use peer_model::engine::{ContainerOwner, EngineEvent, OpId};
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
+use peer_netd::RouterHandle;
 use peer_runtime::clock::Clock;
 use peer_storage::{Disk, DiskEvent};
 use peer_transport::{JoinAttempt, JoinRejection, JoinService, Net, NetConfig, NetError, NetEvent};
@@ -164,6 +167,12 @@ impl Agent {
         let (first_start, created_cluster) =
             (first_boot.is_some(), first_boot.as_ref().is_some_and(|first_boot| first_boot.members.is_none()));
         let data_plane = data_plane::choose(&config, addr).await?;
+        let stop = CancellationToken::new();
+        let stop_unless_started = stop.clone().drop_guard();
+        let (network_sink, network_events) = mpsc::channel(MAX_EVENTS);
+        let accepts_ingress = data_plane.accepts_ingress();
+        let (router, network) =
+            cluster_network::start(&config, (identity.node(), addr), accepts_ingress, network_sink, stop.clone()).await;
         let promised = durable.lease().map_or(Term::ZERO, |lease| lease.promised);
         let boot = Boot {
             cluster: identity.cluster(),
@@ -173,7 +182,7 @@ impl Agent {
             addr,
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             timing: config.timing,
-            node_ports_enabled: data_plane.accepts_node_port_traffic(addr),
+            network,
             durable,
             first_boot,
             alloc_record: Arc::new,
@@ -194,12 +203,11 @@ impl Agent {
             trace.record_boot(&core, promised, clock.now());
         }
 
-        let stop = CancellationToken::new();
         let (commands, command_queue) = mpsc::channel(MAX_COMMANDS);
         let handle = AgentHandle::new(commands);
         let removed_nodes = core.query().removed_nodes();
         let (net, net_events) = start_net(&config, &identity, removed_nodes, &handle).await?;
-        let (stop_on_error, net_on_error) = (stop.clone(), net.clone());
+        let (stop_on_error, net_on_error) = (stop_unless_started.disarm(), net.clone());
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
             let owner = ContainerOwner { cluster: identity.cluster(), node: identity.node() };
@@ -253,6 +261,7 @@ impl Agent {
                 disk,
                 engine,
                 mesh,
+                router,
                 logs,
                 node_stats,
                 replies: BTreeMap::new(),
@@ -268,6 +277,7 @@ impl Agent {
                 net_events,
                 engine_events,
                 mesh_events,
+                network_events,
                 commands: command_queue,
                 cipher,
                 stop: stop.clone(),
@@ -495,6 +505,8 @@ struct EventLoop {
     disk: Disk,
     engine: EngineHandle,
     mesh: Arc<dyn DataPlane>,
+    /// `None` if this node does not take part in the cluster network.
+    router: Option<RouterHandle>,
     logs: LogService,
     node_stats: NodeStats,
     /// The reply channel and tracing span of each request in progress.
@@ -513,6 +525,7 @@ struct EventLoop {
     net_events: mpsc::Receiver<NetEvent>,
     engine_events: mpsc::Receiver<EngineEvent>,
     mesh_events: mpsc::Receiver<MeshEvent>,
+    network_events: mpsc::Receiver<NetworkEvent>,
     commands: mpsc::Receiver<Command>,
     cipher: Arc<SecretCipher>,
     stop: CancellationToken,
@@ -541,6 +554,7 @@ impl EventLoop {
                     self.handle_event(Event::Engine(event));
                 }
                 Some(event) = self.mesh_events.recv() => self.handle_event(Event::Mesh(event)),
+                Some(event) = self.network_events.recv() => self.handle_event(Event::Network(event)),
                 Some(command) = self.commands.recv() => self.on_command(command),
                 _ = renewal.tick() => self.renew_certificate(),
             }
@@ -558,6 +572,9 @@ impl EventLoop {
             }
         }
         self.net.close().await;
+        if let Some(router) = self.router.as_ref().filter(|_| self.removed) {
+            router.uninstall().await;
+        }
         self.stop.cancel();
         if self.removed {
             self.mesh.uninstall().await;
@@ -678,6 +695,16 @@ impl EventLoop {
                 Effect::Publish { version, table } => self.mesh.apply(version, table),
                 Effect::AwaitDrained { task, deregistered_everywhere: everywhere } => {
                     self.mesh.await_drained(task, everywhere)
+                }
+                Effect::UpdateNetwork { version, changes } => {
+                    if let Some(router) = &self.router {
+                        router.update(version, changes);
+                    }
+                }
+                Effect::AwaitNetworkDrained { task, addresses } => {
+                    if let Some(router) = &self.router {
+                        router.await_drained(task, addresses);
+                    }
                 }
                 Effect::Reply { id, reply } => {
                     self.metrics.finish_request(id, &reply);

@@ -5,7 +5,7 @@ use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
 use crate::io::{Boot, Effect, FirstBoot};
 use crate::leader::Leader;
-use crate::local::{LocalDescription, LocalTasks, NodePortAllocator, PermitClient};
+use crate::local::{LocalDescription, LocalTasks, PermitClient};
 use crate::outbox::Outbox;
 use crate::replication::Replication;
 use crate::requests::PendingWrites;
@@ -90,9 +90,9 @@ impl Core {
             replication: Replication::new(now.mono),
             pending_writes: PendingWrites::new(timing.probe_rtt),
             leader: Leader::default(),
-            local: LocalTasks::new(owner, worker, NodePortAllocator::new(boot.node_ports_enabled, seed)),
+            local: LocalTasks::new(owner, worker),
             permits: PermitClient::default(),
-            routes: Routes::new(me),
+            routes: Routes::new(boot.cluster, me, &boot.network),
             deregistrations: Deregistrations::default(),
             housekeeping: Housekeeping::new(timing.tombstone_retention, now),
             shutdown: Shutdown::default(),
@@ -127,7 +127,12 @@ impl Core {
                 seeds = members;
             } else {
                 let settings = ClusterSettings { created: now.wall, join_secret: first_boot.join_secret };
-                self.cluster.store.write(vec![(Key::Cluster, Some(Value::Cluster(settings)))], Term::ZERO, now);
+                let network = (Key::NetworkSettings, Some(Value::NetworkSettings(first_boot.network_settings)));
+                self.cluster.store.write(
+                    vec![network, (Key::Cluster, Some(Value::Cluster(settings)))],
+                    Term::ZERO,
+                    now,
+                );
             }
             let node_spec =
                 NodeSpec { availability: first_boot.availability, labels: first_boot.labels, ..NodeSpec::new(me) };
@@ -144,12 +149,13 @@ impl Core {
         }
         self.cluster.members.persist_generation(generation, writes, &mut self.outbox);
         other_outputs.into_iter().for_each(|output| self.on_store(output, now));
+        // The local tasks' networks depend on the description.
+        self.description.write(&mut self.cluster.store, now);
         self.load_records(now);
         for (task, until) in permits {
             self.local.worker.restore_permit(task, MonoTime(until), now);
         }
         self.cluster.members.detector.restore(seeds, now.mono);
-        self.description.write(&mut self.cluster.store, now);
         // The data plane starts with an empty route table and reports when it has applied it.
         self.outbox.push_now(Effect::Publish { version: 0, table: Arc::default() });
         self.run_to_fixpoint(now);
@@ -159,6 +165,7 @@ impl Core {
     fn load_records(&mut self, now: Now) {
         for node in self.cluster.store.nodes() {
             self.check_removal(node, now);
+            self.routes.node_records_changed(node);
         }
         self.cluster.learn_voter_set(now.mono);
         let ClusterState { store, specs, lease, .. } = &mut self.cluster;

@@ -96,6 +96,11 @@ impl<'a> Inspector<'a> {
         self.core.cluster.lease.granted(now)
     }
 
+    /// Returns the network table, if this node takes part in the cluster network.
+    pub fn network_table(self) -> Option<&'a peer_network::NetworkTable> {
+        self.core.routes.network_table()
+    }
+
     /// Returns the parsed spec of a revision, if its record has arrived.
     pub fn parsed_spec(self, revision: RevisionId) -> Option<&'a Arc<ServiceSpec>> {
         self.core.cluster.specs.get(revision)

@@ -6,15 +6,18 @@ pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::limits;
+use peer_model::network::{Attachments, NetworkSettings, NetworkSupport};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::record::{Hlc, RevisionId};
 use peer_model::wire::message::MemberEntry;
+use peer_network::Change;
+pub use peer_network::NetworkEvent;
 pub use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 pub use peer_store::RecordAllocator;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,9 +38,9 @@ pub struct Boot {
     pub agent_version: String,
     /// Protocol intervals and timeouts.
     pub timing: Timing,
-    /// True if the data plane accepts traffic from other nodes on the ports in
-    /// [`RouteTable::node_ports`].
-    pub node_ports_enabled: bool,
+    /// Whether this node takes part in the cluster network. If it does not, the core emits no
+    /// [`Effect::UpdateNetwork`] and no [`Effect::AwaitNetworkDrained`].
+    pub network: NetworkSupport,
     /// All persisted keys and their values.
     pub durable: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Set only when the node starts for the first time.
@@ -54,6 +57,8 @@ pub struct FirstBoot {
     pub members: Option<Vec<MemberEntry>>,
     /// The join secret of the new cluster. Ignored when joining.
     pub join_secret: String,
+    /// The network settings of the new cluster, which must be valid. Ignored when joining.
+    pub network_settings: NetworkSettings,
     /// The node's initial availability.
     pub availability: Availability,
     /// The node's initial labels.
@@ -145,6 +150,10 @@ pub enum Event {
     Engine(EngineEvent),
     /// A report from the data plane.
     Mesh(MeshEvent),
+    /// A report from this node's router.
+    Network(NetworkEvent),
+    /// This node's standalone containers on cluster networks. Replaces the previous report.
+    Attachments(Attachments),
     /// An operator's request. The core responds with one [`Effect::Reply`].
     Request {
         /// The id that the reply will carry.
@@ -205,6 +214,24 @@ pub enum Effect {
         /// True if all nodes have confirmed that they route no new connections to the task.
         /// Otherwise a slow node may still open some.
         deregistered_everywhere: bool,
+    },
+    /// Changes the router's network table. The router then reports [`NetworkEvent::Applied`].
+    ///
+    /// The changes of a generation apply in order to an empty table. The first effect thus contains
+    /// a whole table, which replaces the table of the previous generation.
+    UpdateNetwork {
+        /// Increases with each update of this generation.
+        version: u64,
+        /// The changes.
+        changes: Vec<Change>,
+    },
+    /// Requests a [`NetworkEvent::Drained`] as soon as a local task has no active connections
+    /// through the router.
+    AwaitNetworkDrained {
+        /// The task to drain.
+        task: TaskId,
+        /// The task's addresses, except on the ingress network.
+        addresses: Vec<Ipv4Addr>,
     },
     /// Responds to an [`Event::Request`].
     Reply {
@@ -371,6 +398,8 @@ pub enum Request {
         /// At most [`peer_model::limits::MAX_TASK_HISTORY`].
         tasks: usize,
     },
+    /// Replaces the cluster's network settings.
+    SetNetworkSettings(NetworkSettings),
     /// Forms a new voter set from the live nodes. Used when a majority of the voters is permanently
     /// lost.
     Recover,

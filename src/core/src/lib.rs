@@ -16,9 +16,9 @@
 //! | `cluster` | The records, the members and the lease |
 //! | `replication` | When and where records are sent |
 //! | `requests` | Validation of operator requests, and the wait for a quorum |
-//! | `leader` | Catching up, planning and granting run permits |
-//! | `local` | This node's tasks, node ports, run permits and description |
-//! | `routing` | The route table, and deregistration of tasks before they stop |
+//! | `leader` | Catching up, planning, allocating addresses and granting run permits |
+//! | `local` | This node's tasks, run permits and description |
+//! | `routing` | The route and network tables, and deregistration of tasks before they stop |
 //! | `housekeeping`, `shutdown` | Periodic cleanup, and the agent's exit |
 //! | [`Query`], [`view`], [`cluster_events`] | Read-only access for the API |
 //! | [`inspect`], [`trace`] | Read-only access for invariant checkers |
@@ -48,13 +48,14 @@ pub use query::{Query, view};
 
 use cluster::{ClusterState, StoreExt};
 use cluster_events::{ChangeTracker, ClusterEvent};
-use io::{Effect, Event, MeshEvent, Notice, Request, RequestId};
+use io::{Effect, Event, MeshEvent, NetworkEvent, Notice, Request, RequestId};
 use local::PermitGrant;
 use peer_membership::MembersPart;
 use peer_model::engine::EngineEvent;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::Liveness;
+use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Value};
 use peer_model::time::{MonoTime, Now};
 use peer_model::voter_set::VoterSet;
@@ -169,10 +170,14 @@ impl Core {
                     self.routes.refresh_addresses(&self.local.worker);
                 }
             }
-            Event::Mesh(MeshEvent::Applied { version }) => self.routes.mark_applied(version),
-            Event::Mesh(MeshEvent::Drained { task }) => self.local.worker.handle_drained(task, now),
+            Event::Mesh(MeshEvent::Applied { version }) => self.routes.mark_mesh_applied(version),
+            Event::Mesh(MeshEvent::Drained { task }) => self.drain_networks(task, now),
             Event::Mesh(MeshEvent::PortsBlocked(ports)) => {
                 self.description.set_blocked_ports(ports, &mut self.cluster.store, &mut self.outbox, now);
+            }
+            Event::Network(event) => self.on_network(event, now),
+            Event::Attachments(attachments) => {
+                self.description.set_attachments(attachments, &mut self.cluster.store, now)
             }
             Event::Request { id, request } => self.handle_request(id, request, now),
         }
@@ -238,7 +243,7 @@ impl Core {
             self.on_worker(output, now);
             progressed = true;
         }
-        self.local.write_statuses(|task| self.routes.service_of(task), &mut self.cluster.store, &mut self.outbox, now);
+        self.local.write_statuses(&mut self.cluster.store, &mut self.outbox, now);
         progressed | self.drain_store(now)
     }
 
@@ -262,7 +267,7 @@ impl Core {
         progressed |= step.progressed;
         step.grants.into_iter().for_each(|(node, grant)| self.deliver(node, grant, now));
         let Self { cluster, outbox, routes, deregistrations, local, pending_writes, .. } = self;
-        progressed |= routes.publish(&cluster.store, &mut cluster.specs, &cluster.members, local, outbox);
+        progressed |= routes.publish(cluster, &local.worker, outbox);
         progressed |= deregistrations.finish_confirmed(routes, &cluster.store, &mut local.worker, now);
         progressed |= deregistrations.confirm_applied(routes, &cluster.store, &cluster.members, outbox);
         pending_writes.reply_to_finished(cluster, routes, outbox, now.mono);
@@ -492,14 +497,34 @@ impl Core {
     }
 
     fn deregister(&mut self, task: TaskId, now: Now) {
-        let ClusterState { store, specs, members, .. } = &mut self.cluster;
+        let ClusterState { store, members, .. } = &self.cluster;
         // Without a record, other nodes have nothing to confirm, so draining starts immediately.
         let Some(record) = store.record(&Key::Task(task)) else {
             return self.local.worker.handle_deregistered(task, limits::DRAIN_GRACE, now);
         };
         // Publish the table without the task now, so that its version covers the change.
-        self.routes.publish(store, specs, members, &mut self.local, &mut self.outbox);
+        self.routes.publish(&self.cluster, &self.local.worker, &mut self.outbox);
         self.deregistrations.start(task, record, self.routes.version(), members, now);
+    }
+
+    /// Continues a drain after the connections to a task's published ports have ended.
+    fn drain_networks(&mut self, task: TaskId, now: Now) {
+        let addresses = self.routes.network_addresses(task, &self.cluster.store);
+        if addresses.is_empty() {
+            self.local.worker.handle_drained(task, now);
+        } else {
+            self.outbox.push_now(Effect::AwaitNetworkDrained { task, addresses });
+        }
+    }
+
+    fn on_network(&mut self, event: NetworkEvent, now: Now) {
+        match event {
+            NetworkEvent::Applied { version } => self.routes.mark_network_applied(version),
+            NetworkEvent::Drained { task } => self.local.worker.handle_drained(task, now),
+            NetworkEvent::Unreachable(nodes) => self.routes.set_unreachable(nodes, &self.cluster, &mut self.outbox),
+            NetworkEvent::Routes(routes) => self.description.set_routes(routes, &mut self.cluster.store, now),
+            NetworkEvent::Failure(failure) => self.routes.set_network_failure(failure, &mut self.outbox),
+        }
     }
 
     fn on_store(&mut self, output: peer_store::Output, now: Now) {
@@ -536,9 +561,6 @@ impl Core {
             Key::Task(id) => {
                 let (old_service, new_service) = (routes.service_of(id), store.task(id).map(|t| t.service));
                 routes.task_changed(id, store);
-                if new_service.is_none() {
-                    local.node_ports.release(id);
-                }
                 leader.recheck_permits();
                 leader.schedule_plan(old_service.into_iter().chain(new_service));
                 local.assign(id, store, specs, outbox, now);
@@ -552,11 +574,15 @@ impl Core {
                 routes.service_changed(id);
                 leader.schedule_plan([id]);
             }
-            Key::Rollout(service) => leader.schedule_plan([service]),
+            Key::Rollout(service) => {
+                leader.schedule_plan([service]);
+                // An automatic rollback changes the service's aliases.
+                routes.service_changed(service);
+            }
             Key::Revision(service, revision) => {
                 leader.schedule_plan([service]);
                 specs.load(service, revision, store, outbox);
-                // The revision contains the options for the service's ports.
+                // The revision contains the service's aliases and the options for its ports.
                 routes.service_changed(service);
                 local.revision_changed(revision, store, specs, outbox, now);
             }
@@ -565,6 +591,7 @@ impl Core {
                     // Overwrite any stale or forged version.
                     self.description.write(store, now);
                 }
+                routes.node_records_changed(node);
                 leader.schedule_full_plan();
             }
             Key::NodeSpec(node) => {
@@ -572,9 +599,33 @@ impl Core {
                 self.check_removal(node, now);
             }
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
-            Key::Object(kind, id) => local.object_changed(kind, id, store, specs, outbox, now),
+            Key::Object(kind, id) => {
+                local.object_changed(kind, id, store, specs, outbox, now);
+                if kind == ObjectKind::Network {
+                    leader.schedule_plan([]);
+                }
+            }
             Key::TaskHistoryLimit => leader.schedule_full_plan(),
-            Key::Cluster => {}
+            Key::Cluster | Key::NetworkSettings => {
+                routes.networks_changed();
+                leader.schedule_plan([]);
+            }
+            Key::Subnet(_) => {
+                routes.networks_changed();
+                leader.schedule_plan([]);
+                local.addresses_changed(store, specs, outbox, now);
+            }
+            Key::VirtualIps(service) => {
+                routes.service_changed(service);
+                leader.schedule_plan([]);
+            }
+            Key::NodeBlocks(node) | Key::Attachments(node) => {
+                routes.node_records_changed(node);
+                leader.schedule_plan([]);
+                if node == members.me() {
+                    local.addresses_changed(store, specs, outbox, now);
+                }
+            }
         }
     }
 

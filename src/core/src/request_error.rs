@@ -5,6 +5,7 @@ use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::limits;
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
+use peer_network::allocator::SubnetError;
 
 const PORTS_FIELD: &str = "EndpointSpec.Ports";
 
@@ -30,6 +31,9 @@ pub enum RequestError {
     /// The name or the labels of an object are invalid.
     #[error(transparent)]
     InvalidObject(#[from] ObjectMetaError),
+    /// A network cannot get a subnet, or the network settings are invalid.
+    #[error(transparent)]
+    Subnet(#[from] SubnetError),
     /// A service spec refers to a secret or config that does not exist.
     #[error("{}: {} {name} ({id}) not found", references_field(*.kind), .kind.as_str())]
     ReferenceNotFound {
@@ -183,6 +187,7 @@ impl RequestError {
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)
+            | Self::Subnet(_)
             | Self::NoPreviousSpec { .. }
             | Self::ObjectInUse { .. }
             | Self::DataTooLarge(_)
@@ -205,6 +210,7 @@ impl RequestError {
         match self {
             Self::InvalidSpec(error) => Some(&error.field),
             Self::InvalidObject(error) => error.field(),
+            Self::Subnet(SubnetError::Spec(error)) => Some(error.field),
             Self::ReferenceNotFound { kind, .. } => Some(references_field(*kind)),
             Self::PortInUse { .. } => Some(PORTS_FIELD),
             Self::ObjectRenamed => Some("Name"),

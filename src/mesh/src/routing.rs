@@ -15,9 +15,7 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-/// A connection without traffic for this long no longer delays its replica's stop. The server must
-/// finish slower requests itself after SIGTERM.
-pub const DRAIN_IDLE_TIME: Duration = Duration::from_secs(3);
+pub use peer_model::limits::DRAIN_IDLE_TIME;
 
 /// Held by a connection from replica selection until it is established. A new route table is
 /// reported as applied when all guards of earlier tables are dropped.
@@ -202,7 +200,7 @@ impl RoutingState {
         loop {
             // Subscribe before reading the table, so that no update is missed.
             let table_changed = self.next_table_change();
-            if self.lock().table.members.get(&agent.ip()) == Some(&false) {
+            if self.lock().table.down_nodes.contains(&backend.node) {
                 return;
             }
             table_changed.await;
@@ -336,7 +334,7 @@ impl RoutingState {
 
     /// Returns true if another member has the address `ip`.
     pub fn is_member(&self, ip: IpAddr) -> bool {
-        self.lock().table.members.contains_key(&ip.to_canonical())
+        false
     }
 
     /// Returns the current ports, replicas and counters.

@@ -93,6 +93,12 @@ bugs! {
     /// The leader starts an at-most-once task although the previous task in its slot may still be
     /// running.
     NoFencingWait = "no-fencing-wait",
+    /// The leader allocates an address that a live task already has, and does not repair the clash.
+    DuplicateAddress = "duplicate-address",
+    /// A node confirms a deregistration before its router has removed the task from virtual IPs.
+    ConfirmsBeforeNetworkApplied = "confirms-before-network-applied",
+    /// The DNS server answers with names from all of the node's networks.
+    DnsIgnoresNetworks = "dns-ignores-networks",
 }
 
 pub use switch::*;

@@ -89,6 +89,7 @@ mod tests {
             replaces: None,
             in_rollout: false,
             message: String::new(),
+            addresses: Default::default(),
         };
         let placed = Task { node: Some(NodeId::from_u128(2)), desired: DesiredState::Running, ..old.clone() };
         let moved = Task { node: Some(NodeId::from_u128(3)), ..placed.clone() };

@@ -5,7 +5,8 @@
 //!
 //! - What an operator declares: [`spec`], [`service`], [`object`], [`image`] and
 //!   [`generic_resources`].
-//! - What the cluster decides and observes: [`task`], [`rollout`], [`node`] and [`voter_set`].
+//! - What the cluster decides and observes: [`task`], [`rollout`], [`node`], [`network`] and
+//!   [`voter_set`].
 //! - How it is stored and sent: [`record`] and [`wire`].
 //! - The interface to the container engine: [`engine`].
 //! - Basic types: [`ids`], [`time`], [`units`] and [`limits`].
@@ -18,6 +19,7 @@ pub mod image;
 pub mod injected_bugs;
 pub mod invariants;
 pub mod limits;
+pub mod network;
 pub mod node;
 pub mod object;
 pub mod record;

@@ -88,10 +88,15 @@ pub const CREATE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// How long a node that stopped gracefully keeps its tasks before they are rescheduled.
 pub const RESTART_GRACE: Duration = Duration::from_secs(30);
-/// Range of node ports. A node allocates one for each published target port of its replicas, and
-/// the kernels of other nodes forward traffic to it. The range is above Linux's ephemeral ports and
-/// does not overlap the range for automatically assigned published ports.
-pub const NODE_PORT_RANGE: std::ops::RangeInclusive<u16> = 61_000..=64_999;
+/// Maximum number of default address pools.
+pub const MAX_ADDRESS_POOLS: usize = 16;
+/// Maximum number of routes in a node's description.
+pub const MAX_NODE_ROUTES: usize = 128;
+/// Maximum number of standalone containers that one node announces to the cluster network.
+pub const MAX_STANDALONE_CONTAINERS: usize = 512;
+/// A connection without traffic for this long no longer delays the stop of its task. The server
+/// must finish slower requests itself after SIGTERM.
+pub const DRAIN_IDLE_TIME: Duration = Duration::from_secs(3);
 /// Number of emptied logs (logs with no current record) that the store remembers, so that it does
 /// not accept their collected tombstones again.
 pub const MAX_EMPTIED_LOGS: usize = 2_048;

@@ -1,6 +1,7 @@
 //! Node records: the description that a node publishes, and the spec that operators set.
 
 use crate::ids::NodeId;
+use crate::network::NetworkSupport;
 use crate::time::WallTime;
 use peer_api_types as api;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,8 @@ pub struct NodeDescription {
     /// Published ports that the mesh could not open on this node, each with the reason. Ingress on
     /// these ports is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
+    /// Whether the node takes part in the cluster network.
+    pub network: NetworkSupport,
 }
 
 /// State of an agent's connection to its container engine.

@@ -8,6 +8,7 @@
 
 use crate::ids::{ClusterId, ObjectId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
+use crate::network::OverlayAttachment;
 use crate::time::WallTime;
 use peer_api_types::ResourceKind;
 use serde::{Deserialize, Serialize};
@@ -313,8 +314,11 @@ pub struct ResolvedNetwork {
     /// Body of Docker's `POST /networks/create` as the operator sent it. `None` if the network was
     /// removed.
     pub spec_json: Option<String>,
-    /// DNS names of the container on this network.
+    /// DNS names that the engine must serve for the container. Empty if `overlay` is set, because
+    /// they would hide the cluster's answers.
     pub aliases: Vec<String>,
+    /// The container's place in the cluster network. With `None`, the bridge is local to this node.
+    pub overlay: Option<OverlayAttachment>,
 }
 
 #[cfg(test)]

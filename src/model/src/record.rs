@@ -5,6 +5,7 @@
 //! operators (see ARCHITECTURE.md).
 
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use crate::object::{Object, ObjectKind};
 use crate::time::WallTime;
 use crate::{node::*, rollout::Rollout, service::*, task::*, voter_set::VoterSet};
@@ -106,6 +107,16 @@ pub enum Key {
     /// The number of finished tasks kept for each slot. The default is
     /// [`crate::limits::DEFAULT_TASK_HISTORY`]. Written by operators.
     TaskHistoryLimit,
+    /// The address pools and the encryption of the cluster network. Written by operators.
+    NetworkSettings,
+    /// The subnet of a network. Written by the leader.
+    Subnet(ObjectId),
+    /// The virtual IPs of a service. Written by the leader.
+    VirtualIps(ServiceId),
+    /// The address blocks of a node. Written by the leader.
+    NodeBlocks(NodeId),
+    /// A node's standalone containers on cluster networks. Written by that node.
+    Attachments(NodeId),
 }
 
 /// The value of a replicated record.
@@ -135,6 +146,16 @@ pub enum Value {
     Object(Object),
     /// Value of [`Key::TaskHistoryLimit`].
     TaskHistoryLimit(u32),
+    /// Value of [`Key::NetworkSettings`].
+    NetworkSettings(NetworkSettings),
+    /// Value of [`Key::Subnet`].
+    Subnet(Subnet),
+    /// Value of [`Key::VirtualIps`].
+    VirtualIps(VirtualIps),
+    /// Value of [`Key::NodeBlocks`].
+    NodeBlocks(NodeBlocks),
+    /// Value of [`Key::Attachments`].
+    Attachments(Attachments),
 }
 
 /// One version of one key.
@@ -199,13 +220,21 @@ impl Key {
             (Key::Task(id), Value::Task(task)) => task.id == *id,
             (Key::TaskStatus(id), Value::TaskStatus(status)) => status.task == *id,
             (Key::Object(kind, id), Value::Object(object)) => object.kind == *kind && object.id == *id,
+            (Key::NetworkSettings, Value::NetworkSettings(settings)) => settings.validate().is_ok(),
+            (Key::Subnet(id), Value::Subnet(subnet)) => subnet.network == *id && subnet.is_valid(),
+            (Key::VirtualIps(id), Value::VirtualIps(virtual_ips)) => virtual_ips.service == *id,
+            (Key::NodeBlocks(id), Value::NodeBlocks(blocks)) => blocks.node == *id,
+            (Key::Attachments(_), Value::Attachments(_)) => true,
             _ => false,
         }
     }
 
     /// Returns true if only the leader writes this key, under its term.
     pub fn is_leader_owned(&self) -> bool {
-        matches!(self, Key::VoterSet | Key::Rollout(_) | Key::Task(_))
+        matches!(
+            self,
+            Key::VoterSet | Key::Rollout(_) | Key::Task(_) | Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_)
+        )
     }
 }
 

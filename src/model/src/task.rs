@@ -7,8 +7,8 @@
 //! *attempts*. Statuses are ordered by attempt, then by phase.
 
 use crate::ids::{NodeId, ServiceId, TaskId};
+use crate::network::Addresses;
 use crate::record::RevisionId;
-use crate::spec::Protocol;
 use crate::time::WallTime;
 use peer_api_types::TaskState;
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,26 @@ pub struct Task {
     pub in_rollout: bool,
     /// Human-readable reason why the task has no node or why it must stop.
     pub message: String,
+    /// The task's address on each of its networks, and on the ingress network if its service
+    /// publishes ports. Empty unless the task's node takes part in the cluster network. Only the
+    /// ingress address can change after the task is assigned.
+    pub addresses: Addresses,
+}
+
+impl Task {
+    /// Returns the name that users see: `service.slot.task`.
+    pub fn name(&self, service_name: &str) -> String {
+        match self.slot {
+            Slot::Replica(number) => format!("{service_name}.{number}.{}", self.id),
+            Slot::Node(node) => format!("{service_name}.{node}.{}", self.id),
+        }
+    }
+
+    /// Returns true if the task has ended and will not run again, given its latest status. Until
+    /// then it keeps its reservations and addresses.
+    pub fn is_finished(&self, status: Option<&TaskStatus>) -> bool {
+        status.is_some_and(|s| s.has_ended() && (!self.desired.is_live() || s.will_not_restart))
+    }
 }
 
 /// The observed state of a task. The order is the same as in Swarm.
@@ -165,8 +185,8 @@ pub struct TaskStatus {
     /// If the restart policy allows another attempt, the earliest time for it, on the node's wall
     /// clock.
     pub retry_at: Option<WallTime>,
-    /// Additional information that depends on the phase.
-    pub detail: StatusDetail,
+    /// True if the task has ended and the restart policy allows no further attempt.
+    pub will_not_restart: bool,
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
@@ -176,33 +196,6 @@ pub const ERROR_STOPPED_WHILE_OFFLINE: &str = "container stopped while the engin
 /// Error prefix for an at-most-once task that stopped itself because it lost contact with the
 /// leader.
 pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
-
-/// Phase-dependent information in a [`TaskStatus`].
-///
-/// The first two variants are encoded like the `given_up: bool` field that this type replaced, so
-/// older records can still be decoded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StatusDetail {
-    /// No additional information.
-    Empty,
-    /// The phase is terminal, and the restart policy allows no further attempt.
-    WillNotRestart,
-    /// The task is running. Other nodes can reach it at these ports of its node, without passing
-    /// through an agent.
-    NodePorts(Vec<NodePort>),
-}
-
-/// A port on a task's node that forwards traffic from other members to exactly one published target
-/// port of that task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodePort {
-    /// Transport protocol.
-    pub protocol: Protocol,
-    /// The container's port.
-    pub target: u16,
-    /// The port on the node, within [`crate::limits::NODE_PORT_RANGE`].
-    pub port: u16,
-}
 
 /// Summary of a finished attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -237,20 +230,7 @@ impl TaskStatus {
             pid: None,
             past_attempts: Vec::new(),
             retry_at: None,
-            detail: StatusDetail::Empty,
-        }
-    }
-
-    /// Returns true if the task has ended and the restart policy allows no further attempt.
-    pub fn will_not_restart(&self) -> bool {
-        self.detail == StatusDetail::WillNotRestart
-    }
-
-    /// Returns the task's node ports. The slice is empty unless the task is running.
-    pub fn node_ports(&self) -> &[NodePort] {
-        match &self.detail {
-            StatusDetail::NodePorts(node_ports) => node_ports,
-            StatusDetail::Empty | StatusDetail::WillNotRestart => &[],
+            will_not_restart: false,
         }
     }
 
@@ -274,25 +254,5 @@ impl TaskStatus {
     /// `retry_at`).
     pub fn has_ended(&self) -> bool {
         self.phase >= TaskPhase::Complete
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::wire::codec;
-
-    /// Records written before node ports existed ended with `given_up: bool`.
-    #[test]
-    fn status_without_node_ports_keeps_legacy_encoding() {
-        let plain = TaskStatus::new(TaskId::from_u128(1), NodeId::from_u128(2), WallTime(3));
-        let (mut old, mut not_restarting) = (codec::encode(&plain), plain.clone());
-        assert_eq!(old.pop(), Some(0));
-        old.push(1);
-        not_restarting.detail = StatusDetail::WillNotRestart;
-        assert_eq!(codec::decode::<TaskStatus>(&old, 1_000).unwrap(), not_restarting);
-        let node_port = NodePort { protocol: Protocol::Udp, target: 53, port: 61_000 };
-        let with_node_ports = TaskStatus { detail: StatusDetail::NodePorts(vec![node_port]), ..plain };
-        assert_eq!(codec::decode::<TaskStatus>(&codec::encode(&with_node_ports), 1_000).unwrap(), with_node_ports);
     }
 }

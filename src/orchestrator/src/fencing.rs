@@ -201,6 +201,7 @@ mod tests {
             replaces: None,
             in_rollout: false,
             message: String::new(),
+            addresses: Default::default(),
         }
     }
 

@@ -102,7 +102,7 @@ impl ServiceReconciler<'_> {
     }
 
     fn has_ended(&self, task: &Task) -> bool {
-        self.phase(task.id) == TaskPhase::Complete || self.tasks.status(task.id).is_some_and(|s| s.will_not_restart())
+        self.phase(task.id) == TaskPhase::Complete || self.tasks.status(task.id).is_some_and(|s| s.will_not_restart)
     }
 
     /// Shuts down active tasks in completed slots, and duplicates that different leaders created

@@ -177,17 +177,17 @@ fn reconcile_service(
 fn reserve_existing_tasks(input: &ReconcileInput, scheduler: &mut Scheduler) {
     let mut reserve = |task: &Task, status: Option<&TaskStatus>, spec: Option<&Arc<ServiceSpec>>, is_deferred: bool| {
         let (Some(node), Some(spec)) = (task.node, spec) else { return };
-        match holds_reservation(task, status) {
-            false => {}
-            true if is_deferred => scheduler.reserve_deferred(node, task.service, spec),
-            true => scheduler.reserve(node, task.service, spec),
+        match task.is_finished(status) {
+            true => {}
+            false if is_deferred => scheduler.reserve_deferred(node, task.service, spec),
+            false => scheduler.reserve(node, task.service, spec),
         }
     };
     for state in input.services.values() {
         for (task, status) in &state.tasks {
             let is_on_same_node = |old: TaskId| {
                 let mut tasks = state.tasks.iter();
-                tasks.any(|(t, s)| t.id == old && t.node == task.node && holds_reservation(t, *s))
+                tasks.any(|(t, s)| t.id == old && t.node == task.node && !t.is_finished(*s))
             };
             // A task that is stopping, or that waits for its predecessor on the same node, must not
             // evict running tasks.
@@ -200,11 +200,6 @@ fn reserve_existing_tasks(input: &ReconcileInput, scheduler: &mut Scheduler) {
     for orphan in &input.orphans {
         reserve(orphan.task, orphan.status, orphan.spec.as_ref(), false);
     }
-}
-
-/// Returns whether the task holds its reservation. A failed task that will be restarted keeps it.
-fn holds_reservation(task: &Task, status: Option<&TaskStatus>) -> bool {
-    !status.is_some_and(|s| s.has_ended() && (!task.desired.is_live() || s.will_not_restart()))
 }
 
 /// Reconciles one service. Decisions accumulate in an overlay and are emitted as changes at the
@@ -371,7 +366,7 @@ impl<'a> ServiceReconciler<'a> {
     fn advance_desired_state(&mut self, id: TaskId, desired: DesiredState, reason: &str) {
         if let Some(task) = self.tasks.get(id).filter(|t| t.desired < desired) {
             self.desired_state_changed = true;
-            self.tasks.put(Task { desired, updated: self.now.wall, message: reason.to_owned(), ..*task });
+            self.tasks.put(Task { desired, updated: self.now.wall, message: reason.to_owned(), ..task.clone() });
         }
     }
 }

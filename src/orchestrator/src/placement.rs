@@ -2,7 +2,7 @@
 //!
 //! If no node is suitable, the reason is stored in the task's message.
 
-use super::{ServiceReconciler, holds_reservation};
+use super::ServiceReconciler;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::RevisionId;
 use peer_model::spec::ServiceSpec;
@@ -100,7 +100,7 @@ impl ServiceReconciler<'_> {
     }
 
     fn holds_reservation(&self, task: &Task) -> bool {
-        holds_reservation(task, self.tasks.status(task.id))
+        !task.is_finished(self.tasks.status(task.id))
     }
 
     /// Counts the tasks of `revision` that failed on each node. Tasks that recovered long ago are

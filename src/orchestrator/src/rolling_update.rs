@@ -30,6 +30,7 @@ use super::slots::{DesiredSlots, SlotTasks};
 use super::soft_state::SoftState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::network::Addresses;
 use peer_model::node::Availability;
 use peer_model::record::RevisionId;
 use peer_model::spec::{DEFAULT_STOP_GRACE, Order, ServiceSpec};
@@ -133,7 +134,7 @@ impl ServiceReconciler<'_> {
         let candidates: Vec<(TaskId, NodeId)> =
             self.tasks.all().filter(is_reschedulable).filter_map(|t| Some((t.id, t.node?))).collect();
         for (id, node) in candidates {
-            if !self.is_lost(node, soft_state) || self.tasks.status(id).is_some_and(|s| s.will_not_restart()) {
+            if !self.is_lost(node, soft_state) || self.tasks.status(id).is_some_and(|s| s.will_not_restart) {
                 continue;
             }
             if let Some(until) = self.may_run_until(&self.tasks[id], soft_state) {
@@ -201,6 +202,7 @@ impl ServiceReconciler<'_> {
             replaces,
             in_rollout,
             message: String::new(),
+            addresses: Addresses::new(),
         };
         if self.needs_stop_first_fallback(&task, scheduler) {
             task.desired = DesiredState::Ready;
@@ -392,7 +394,7 @@ impl ServiceReconciler<'_> {
                 return Some(ReplacementCause::FailingRevision);
             }
         }
-        if status.is_some_and(|s| s.will_not_restart()) {
+        if status.is_some_and(|s| s.will_not_restart) {
             return None; // As in Swarm, the task stays down until the spec changes.
         }
         if matches!(task.slot, Slot::Node(_)) {

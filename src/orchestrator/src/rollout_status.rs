@@ -292,7 +292,7 @@ impl ServiceReconciler<'_> {
                 continue;
             }
             if !is_updated {
-                let has_ended = self.tasks.status(latest.id).is_some_and(|s| s.will_not_restart());
+                let has_ended = self.tasks.status(latest.id).is_some_and(|s| s.will_not_restart);
                 if !self.is_outdated(&latest) && (has_ended || self.placement_timed_out(&latest, soft_state)) {
                     not_running_count += 1;
                     continue;

@@ -8,7 +8,7 @@ use peer_model::node::Availability;
 use peer_model::record::Hlc;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::parse;
-use peer_model::task::{PastAttempt, StatusDetail};
+use peer_model::task::PastAttempt;
 use peer_model::time::WallTime;
 use peer_scheduler::testing::{cluster, id};
 use serde_json::json;
@@ -334,7 +334,7 @@ impl Harness {
             status.phase = next;
             status.since = now;
             if behavior != Behavior::Crashes && status.has_ended() {
-                status.detail = StatusDetail::WillNotRestart;
+                status.will_not_restart = true;
             }
             if next == TaskPhase::Failed {
                 status.error = "task: non-zero exit (1)".into();

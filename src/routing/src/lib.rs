@@ -10,13 +10,12 @@
 //! This crate does not open sockets, apply tables or track which nodes have applied them.
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::limits::NODE_PORT_RANGE;
 use peer_model::node::Liveness;
 use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort};
-use peer_model::task::{NodePort, Task, TaskPhase, TaskStatus};
+use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
 /// A transport protocol and a port number.
@@ -40,11 +39,11 @@ pub struct RouteTable {
     pub no_keep_alive: BTreeSet<Port>,
     /// Options of the ports that do not use the defaults.
     pub options: BTreeMap<Port, PortOptions>,
-    /// This node's node ports. Each forwards to one address in `local_targets`.
-    pub node_ports: BTreeMap<Port, SocketAddr>,
-    /// IP addresses of the other members, which may send traffic to the node ports. The value is
-    /// false if all members with that address are considered down.
-    pub members: Arc<BTreeMap<IpAddr, bool>>,
+    /// The ingress addresses and target ports of the local replicas. Each forwards to one address in
+    /// `local_targets`.
+    pub ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
+    /// The other members that are considered down.
+    pub down_nodes: Arc<BTreeSet<NodeId>>,
 }
 
 /// A report from the data plane of the routing mesh.
@@ -100,8 +99,8 @@ pub enum BackendAddress {
     Remote {
         /// Address of that node's agent, for connecting through a tunnel.
         agent: SocketAddr,
-        /// The node port for connecting directly, if the replica has one.
-        node_port: Option<u16>,
+        /// The replica's address on the ingress network, if this node can reach it there.
+        ingress_ip: Option<Ipv4Addr>,
     },
 }
 
@@ -120,8 +119,8 @@ pub struct Endpoint {
     pub routable: bool,
     /// The container's IP address, if the task is local and its container is running.
     pub local_ip: Option<IpAddr>,
-    /// The node ports at which other nodes reach the task.
-    pub node_ports: Vec<NodePort>,
+    /// The task's address on the ingress network, if both its node and the local node can use it.
+    pub ingress_ip: Option<Ipv4Addr>,
 }
 
 /// Returns true if the task may receive new connections. Tasks on `Suspect` and `Away` nodes count
@@ -168,7 +167,7 @@ struct ServiceRoutes {
     /// Options of the ports that do not use the defaults.
     options: BTreeMap<Port, PortOptions>,
     local_targets: BTreeMap<(TaskId, Port), SocketAddr>,
-    node_ports: BTreeMap<Port, SocketAddr>,
+    ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
 }
 
 impl Router {
@@ -210,8 +209,8 @@ impl Router {
         table.draining_targets.extend(old.local_targets.iter().map(|(target, addr)| (*target, *addr)));
         table.draining_targets.retain(|target, _| !routes.local_targets.contains_key(target));
         table.local_targets.extend(routes.local_targets.iter().map(|(target, addr)| (*target, *addr)));
-        table.node_ports.retain(|port, _| !old.node_ports.contains_key(port));
-        table.node_ports.extend(routes.node_ports.iter().map(|(port, addr)| (*port, *addr)));
+        table.ingress_targets.retain(|key, addr| old.ingress_targets.get(key) != Some(addr));
+        table.ingress_targets.extend(routes.ingress_targets.iter().map(|(key, addr)| (*key, *addr)));
         for port in old.ports.keys() {
             if let Some(publishers) = self.publishers.get_mut(port) {
                 publishers.remove(&(old.created, service));
@@ -272,10 +271,10 @@ impl Router {
         changed
     }
 
-    /// Sets [`RouteTable::members`]. Returns true if the table changed.
-    pub fn set_members(&mut self, members: BTreeMap<IpAddr, bool>) -> bool {
-        *self.table.members != members
-            && self.replace_table(RouteTable { members: Arc::new(members), ..RouteTable::clone(&self.table) })
+    /// Sets [`RouteTable::down_nodes`]. Returns true if the table changed.
+    pub fn set_down_nodes(&mut self, nodes: BTreeSet<NodeId>) -> bool {
+        *self.table.down_nodes != nodes
+            && self.replace_table(RouteTable { down_nodes: Arc::new(nodes), ..RouteTable::clone(&self.table) })
     }
 
     fn compute_service_routes(
@@ -296,19 +295,13 @@ impl Router {
         for endpoint in endpoints {
             let local_ip = (endpoint.node == self.me).then_some(endpoint.local_ip).flatten();
             for port in &routed {
-                // Another node reported this port. Accept only the node port range, so that clients
-                // cannot be routed to other services on that machine.
-                let matches_target = |candidate: &&NodePort| {
-                    (candidate.protocol, candidate.target) == (port.protocol, port.target)
-                        && NODE_PORT_RANGE.contains(&candidate.port)
-                };
-                let node_port = endpoint.node_ports.iter().find(matches_target).map(|found| found.port);
                 if let Some(ip) = local_ip {
                     let addr = SocketAddr::new(ip, port.target);
                     routes.local_targets.insert((endpoint.task, (port.protocol, port.target)), addr);
-                    routes.node_ports.extend(node_port.map(|number| ((port.protocol, number), addr)));
+                    let ingress_addr = endpoint.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target));
+                    routes.ingress_targets.extend(ingress_addr.map(|from| ((port.protocol, from), addr)));
                 }
-                if let Some(address) = backend_address(&endpoint, node_port, self.me).filter(|_| endpoint.routable) {
+                if let Some(address) = backend_address(&endpoint, self.me).filter(|_| endpoint.routable) {
                     let backend = Backend { task: endpoint.task, node: endpoint.node, target: port.target, address };
                     let backends = routes.ports.entry((port.protocol, port.published)).or_default();
                     backends.push((endpoint.liveness, backend));
@@ -325,12 +318,12 @@ pub fn is_routed(port: &PublishedPort) -> bool {
     port.mode == PublishMode::Ingress && port.protocol != Protocol::Sctp && port.published != 0
 }
 
-fn backend_address(endpoint: &Endpoint, node_port: Option<u16>, me: NodeId) -> Option<BackendAddress> {
+fn backend_address(endpoint: &Endpoint, me: NodeId) -> Option<BackendAddress> {
     if endpoint.node == me {
         // A local container without an address has just stopped and is unreachable.
         endpoint.local_ip.map(BackendAddress::Local)
     } else {
-        Some(BackendAddress::Remote { agent: endpoint.node_addr, node_port })
+        Some(BackendAddress::Remote { agent: endpoint.node_addr, ingress_ip: endpoint.ingress_ip })
     }
 }
 
@@ -368,7 +361,7 @@ mod tests {
             liveness: Liveness::Alive,
             routable: true,
             local_ip: (node(node_number) == ME).then_some(IpAddr::from([172, 17, 0, task as u8])),
-            node_ports: Vec::new(),
+            ingress_ip: None,
         }
     }
 
@@ -401,7 +394,7 @@ mod tests {
         let addresses: Vec<_> = table.ports[&(Protocol::Tcp, 80)].iter().map(|b| b.address.clone()).collect();
         assert_eq!(addresses[0], BackendAddress::Local(IpAddr::from([172, 17, 0, 1])));
         let agent = SocketAddr::from(([10, 0, 0, 3], 2377));
-        assert_eq!(addresses[1], BackendAddress::Remote { agent, node_port: None });
+        assert_eq!(addresses[1], BackendAddress::Remote { agent, ingress_ip: None });
         let mut reversed = endpoints.to_vec();
         reversed.reverse();
         assert_eq!(build(&reversed), table);
@@ -416,42 +409,24 @@ mod tests {
         assert_eq!(table.local_targets, BTreeMap::from([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)]));
     }
 
-    /// The node port also works for a deregistered replica, because other nodes may still have old
-    /// routes.
+    /// The ingress address also works for a deregistered replica, because other nodes may still have
+    /// old routes.
     #[test]
-    fn node_port_forwards_to_local_replica_and_is_used_for_remote_backends() {
-        let node_port = NodePort { protocol: Protocol::Tcp, target: 8080, port: 61_007 };
-        let foreign = NodePort { protocol: Protocol::Udp, target: 8080, port: 61_008 };
-        let node_ports = vec![foreign, node_port];
-        let local_endpoint = Endpoint { routable: false, node_ports: node_ports.clone(), ..endpoint(1, 1) };
-        let table = build(&[local_endpoint, Endpoint { node_ports, ..endpoint(2, 2) }]);
-        let local_addr = SocketAddr::from(([172, 17, 0, 1], 8080));
-        assert_eq!(table.node_ports, BTreeMap::from([((Protocol::Tcp, 61_007), local_addr)]));
+    fn ingress_address_forwards_to_local_replica_and_is_used_for_remote_backends() {
+        let (local_ip, remote_ip) = (Ipv4Addr::new(10, 192, 0, 7), Ipv4Addr::new(10, 192, 0, 8));
+        let local_endpoint = Endpoint { routable: false, ingress_ip: Some(local_ip), ..endpoint(1, 1) };
+        let table = build(&[local_endpoint, Endpoint { ingress_ip: Some(remote_ip), ..endpoint(2, 2) }]);
+        let (from, to) = (SocketAddrV4::new(local_ip, 8080), SocketAddr::from(([172, 17, 0, 1], 8080)));
+        assert_eq!(table.ingress_targets, BTreeMap::from([((Protocol::Tcp, from), to)]));
         let backends = &table.ports[&(Protocol::Tcp, 80)];
         let agent = SocketAddr::from(([10, 0, 0, 2], 2377));
-        assert_eq!(backends[0].address, BackendAddress::Remote { agent, node_port: Some(61_007) });
+        assert_eq!(backends[0].address, BackendAddress::Remote { agent, ingress_ip: Some(remote_ip) });
     }
 
     #[test]
     fn remote_container_address_is_never_a_local_target() {
         let foreign = Endpoint { local_ip: Some(IpAddr::from([172, 17, 0, 9])), ..endpoint(1, 2) };
         assert!(build(&[foreign]).local_targets.is_empty());
-    }
-
-    /// If such a port were accepted, the local kernel would forward clients to any service that
-    /// listens on that machine.
-    #[test]
-    fn remote_node_port_outside_range_is_ignored() {
-        for port in [22, 60_999, 65_000] {
-            let node_ports = vec![NodePort { protocol: Protocol::Tcp, target: 8080, port }];
-            let table = build(&[Endpoint { node_ports, ..endpoint(1, 2) }]);
-            let agent = SocketAddr::from(([10, 0, 0, 2], 2377));
-            assert_eq!(
-                table.ports[&(Protocol::Tcp, 80)][0].address,
-                BackendAddress::Remote { agent, node_port: None },
-                "{port}"
-            );
-        }
     }
 
     #[test]
@@ -574,6 +549,7 @@ mod tests {
             replaces: None,
             in_rollout: false,
             message: String::new(),
+            addresses: Default::default(),
         };
         let running = TaskStatus { phase: TaskPhase::Running, ..TaskStatus::new(assigned.id, node(2), WallTime(0)) };
         for (liveness, routable) in

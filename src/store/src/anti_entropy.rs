@@ -306,6 +306,10 @@ fn estimated_size(record: &Record) -> usize {
         // The labels are stored twice: in the spec and in their own field.
         Some(Value::Object(object)) => 256 + object.data.len() + 2 * object.spec_json.len(),
         Some(Value::NodeSpec(spec)) => 512 + spec.labels.iter().map(|(k, v)| k.len() + v.len() + 2).sum::<usize>(),
+        Some(value @ (Value::NodeDescription(_) | Value::NodeBlocks(_) | Value::Attachments(_))) => {
+            128 + peer_model::wire::codec::encode(value).len()
+        }
+        Some(Value::Task(task)) => 512 + 20 * task.addresses.len(),
         Some(_) => 512,
         None => 128,
     }

@@ -34,6 +34,7 @@ use delta::PartialDelta;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
+use peer_model::network::Subnet;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Hlc, Key, LogId, Record, RevisionId, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
@@ -422,6 +423,16 @@ impl Store {
     pub fn objects(&self, kind: ObjectKind) -> impl Iterator<Item = &Object> {
         let all = Key::Object(kind, ObjectId::from_u128(0))..=Key::Object(kind, ObjectId::from_u128(u128::MAX));
         self.records.values_in(all).filter_map(|v| if let Value::Object(o) = v { Some(o) } else { None })
+    }
+
+    /// Iterates over the subnets of all networks.
+    pub fn subnets(&self) -> impl Iterator<Item = &Subnet> {
+        self.records.values(KeyKind::Subnet).filter_map(|v| if let Value::Subnet(s) = v { Some(s) } else { None })
+    }
+
+    /// Iterates over all [`Value::VirtualIps`], [`Value::NodeBlocks`] and [`Value::Attachments`].
+    pub fn address_values(&self) -> impl Iterator<Item = &Value> {
+        self.records.values(KeyKind::Addresses)
     }
 
     /// Returns the object with this kind and id.

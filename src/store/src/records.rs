@@ -26,6 +26,8 @@ pub(super) enum KeyKind {
     Task,
     Status,
     Other,
+    Subnet,
+    Addresses,
 }
 
 impl KeyKind {
@@ -38,7 +40,9 @@ impl KeyKind {
             Key::Rollout(_) => KeyKind::Rollout,
             Key::Task(_) => KeyKind::Task,
             Key::TaskStatus(_) => KeyKind::Status,
-            Key::Object(..) | Key::TaskHistoryLimit => KeyKind::Other,
+            Key::Object(..) | Key::TaskHistoryLimit | Key::NetworkSettings => KeyKind::Other,
+            Key::Subnet(_) => KeyKind::Subnet,
+            Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => KeyKind::Addresses,
         }
     }
 }
@@ -50,7 +54,7 @@ type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 pub(super) struct RecordIndex {
     hasher: FixedState,
     by_key: HashTable<Arc<Record>>,
-    live: [OrderedRecords; KeyKind::Other as usize + 1],
+    live: [OrderedRecords; KeyKind::Addresses as usize + 1],
     tombstones: OrderedRecords,
 }
 

@@ -5,7 +5,7 @@ use super::restart::{AttemptOutcome, RestartDecision};
 use super::state_machine::{AttemptState, Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::limits::MAX_PAST_ATTEMPTS;
-use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, StatusDetail, TaskPhase, TaskStatus};
+use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ impl TaskMachine {
     /// `true` if a new attempt began.
     pub(super) fn try_restart(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         let Some(spec) =
-            self.spec().filter(|_| !self.status.will_not_restart() && self.status.phase != TaskPhase::Shutdown)
+            self.spec().filter(|_| !self.status.will_not_restart && self.status.phase != TaskPhase::Shutdown)
         else {
             return false;
         };
@@ -80,7 +80,7 @@ impl TaskMachine {
                 exempt: self.attempt.ended_during_outage,
             };
             match self.restart_history.decide(&spec.task.restart, ended, ctx.now.mono) {
-                RestartDecision::GiveUp => self.status.detail = StatusDetail::WillNotRestart,
+                RestartDecision::GiveUp => self.status.will_not_restart = true,
                 RestartDecision::RestartAfter(delay) => self.schedule_restart(ctx.now.mono + delay, ctx),
             }
         }

@@ -7,7 +7,7 @@ use peer_model::engine::*;
 use peer_model::generic_resources::{self, ResourceNames};
 use peer_model::spec::template::{self, TemplateContext};
 use peer_model::spec::{ServiceSpec, TaskSpec};
-use peer_model::task::{Slot, Task};
+use peer_model::task::Task;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,15 +25,10 @@ pub(super) struct LocalNode {
     pub arch: String,
 }
 
-/// Returns the task name that users see: `service.slot.task`.
-pub(super) fn task_name(service_name: &str, task: &Task) -> String {
-    format!("{service_name}.{}.{}", slot_text(task.slot), task.id)
-}
-
 /// Returns the container name for an attempt. Attempts after the first append their number to the
 /// task name.
 pub(super) fn container_name(service_name: &str, task: &Task, attempt: u32) -> String {
-    let name = task_name(service_name, task);
+    let name = task.name(service_name);
     if attempt == 0 { name } else { format!("{name}.{attempt}") }
 }
 
@@ -56,7 +51,7 @@ pub(super) fn build_container_config(
         node_os: node.os.clone(),
         node_arch: node.arch.clone(),
         task_id: task.id,
-        task_name: task_name(&assignment.service_name, task),
+        task_name: task.name(&assignment.service_name),
         slot: task.slot,
     };
     let container = &spec.task.container;
@@ -153,13 +148,6 @@ fn labels(
         );
     }
     labels
-}
-
-fn slot_text(slot: Slot) -> String {
-    match slot {
-        Slot::Replica(number) => number.to_string(),
-        Slot::Node(node) => node.to_string(),
-    }
 }
 
 /// Expands the template placeholders in `text`.

@@ -99,7 +99,7 @@ impl TaskMachine {
         }
         let may_run = self.step == Step::AwaitListing || self.may_be_running_in(containers);
         let should_run = self.desired() == DesiredState::Running
-            && !self.status.will_not_restart()
+            && !self.status.will_not_restart
             && self.status.phase != TaskPhase::Shutdown;
         let valid = self.permit_expiry.is_some_and(|expires_at| expires_at > now);
         let holds_permit = may_run || valid && should_run;

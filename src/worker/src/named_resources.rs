@@ -98,7 +98,7 @@ impl TaskMachine {
     /// task that will restart keeps them.
     pub(super) fn can_release_named_resources(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
         let restarts =
-            self.step == Step::Ended && self.desired() == DesiredState::Running && !self.status.will_not_restart();
+            self.step == Step::Ended && self.desired() == DesiredState::Running && !self.status.will_not_restart;
         matches!(self.step, Step::Pull | Step::Ended | Step::Removed)
             && !restarts
             && !self.may_be_running_in(containers)

@@ -200,9 +200,13 @@ impl TaskMachine {
         let Some(assignment) = self.assignment.as_mut() else { return };
         // The desired state only advances. A delayed older record must not move it backward.
         let desired = assignment.task.desired.max(new.task.desired);
-        let spec = new.spec.or_else(|| assignment.spec.take());
         let task = peer_model::task::Task { desired, ..new.task };
-        *assignment = Assignment { task, spec, ..new };
+        if new.spec.is_some() {
+            *assignment = Assignment { task, ..new };
+        } else {
+            // Keep the spec together with the files and networks that it refers to.
+            (assignment.task, assignment.ingress) = (task, new.ingress);
+        }
     }
 
     /// Marks the task for removal together with its containers.

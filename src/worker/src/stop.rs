@@ -35,12 +35,12 @@ impl TaskMachine {
                     self.finish_stop(ctx);
                 }
             }
-            Step::Serve if self.is_published() && !is_injected(Bug::StopBeforeDeregister) => {
+            Step::Serve if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) => {
                 ctx.outbox.queue.push_back(Output::Deregister(self.id));
                 self.step = Step::Deregister { deadline: ctx.now.mono + DEREGISTER_TIMEOUT };
             }
             _ => {
-                // The task is not serving yet or publishes no port, so no node routes to it.
+                // The task is not serving yet, or has no published port and no network, so no node routes to it.
                 self.abandon_pull_or_probe();
                 self.step = Step::Stop;
             }
@@ -48,10 +48,11 @@ impl TaskMachine {
         true
     }
 
-    fn is_published(&self) -> bool {
+    /// Returns true if a published port, a virtual IP or a DNS name can lead to the task.
+    fn may_be_routed_to(&self) -> bool {
         let in_spec = self.spec().is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));
         // Without an assignment the ports are unknown, so assume that the task is published.
-        in_spec || self.assignment.as_ref().is_none_or(|assignment| assignment.ingress)
+        in_spec || self.assignment.as_ref().is_none_or(|a| a.ingress || !a.task.addresses.is_empty())
     }
 
     pub(super) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {

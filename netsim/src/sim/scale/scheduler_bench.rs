@@ -53,7 +53,13 @@ fn addr(n: usize) -> SocketAddr {
 
 fn boot_config(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
     let join_secret = if members.is_none() { "secret".to_owned() } else { String::new() };
-    let first = FirstBoot { members, join_secret, availability: Availability::Active, labels: BTreeMap::new() };
+    let first = FirstBoot {
+        members,
+        join_secret,
+        network_settings: Default::default(),
+        availability: Availability::Active,
+        labels: BTreeMap::new(),
+    };
     Boot {
         cluster: ClusterId::from_u128(7),
         node: id(n),
@@ -62,7 +68,7 @@ fn boot_config(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
         addr: addr(n),
         agent_version: "sim".to_owned(),
         timing: Timing::default(),
-        node_ports_enabled: false,
+        network: peer_model::network::NetworkSupport::Unavailable(String::new()),
         durable: BTreeMap::new(),
         first_boot: Some(first),
         alloc_record: Arc::new,

@@ -25,7 +25,7 @@ use peer_core::view::{NodeView, ObjectView};
 use peer_engine::docker::networks::{MTU, NetworkGuard};
 use peer_model::engine::LABEL_NETWORK;
 use peer_model::object::{ObjectKind, ResolvedNetwork};
-use peer_model::spec::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, is_in_network};
+use peer_model::spec::{HOST_NETWORK, is_in_network};
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -298,7 +298,7 @@ async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<Netwo
             return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
         }
         let (id, name, spec_json) = (object.id, object.name, Some(object.spec_json));
-        resolved.push(ResolvedNetwork { id, name, spec_json, aliases: Vec::new() });
+        resolved.push(ResolvedNetwork { id, name, spec_json, aliases: Vec::new(), overlay: None });
     }
     if resolved.is_empty() {
         return Ok(None);
@@ -386,7 +386,6 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let receipt = api.backend.request(create_request).await?;
     let mut warnings = receipt.warnings;
     warnings.extend(ignored);
-    warnings.push(Warning::new(WarningCode::NetworksAreLocal, LOCAL_NETWORKS_WARNING));
     let warning = warnings.iter().map(|warning| warning.message.as_str()).collect::<Vec<_>>().join("; ");
     Ok(response::json(StatusCode::CREATED, &NetworkCreateResponse { id: receipt.id, warning, peer_warnings: warnings }))
 }

@@ -114,7 +114,7 @@ pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache) -> Task<RawObject>
         desired_state: row.desired().clone(),
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
         peer_restarts_exhausted: matches!(row.attempt, Attempt::Current)
-            && row.view.status.as_ref().is_some_and(|s| s.will_not_restart()),
+            && row.view.status.as_ref().is_some_and(|s| s.will_not_restart),
         ..Task::default()
     }
 }

@@ -44,6 +44,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         boot_id: 1,
         joined: NOW,
         blocked_ports: BTreeMap::new(),
+        network: peer_model::network::NetworkSupport::Unavailable(String::new()),
     };
     NodeView {
         id,
@@ -80,6 +81,7 @@ pub fn spec(name: &str, replicas: u32, image: &str) -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         ports: vec![port(0)],
+        endpoint_mode: peer_model::spec::EndpointMode::Vip,
     }
 }
 
@@ -130,6 +132,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         pending: None,
         awaits_quorum: false,
         port_conflicts: BTreeMap::new(),
+        virtual_ips: Default::default(),
     }
 }
 
@@ -184,6 +187,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
             replaces: None,
             in_rollout: false,
             message: String::new(),
+            addresses: Default::default(),
         },
         index: Hlc::new(NOW, 2),
         status: Some(status),

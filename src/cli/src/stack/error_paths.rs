@@ -7,7 +7,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::service::{last_field_name, lookup_field};
 use peer_api_types::{NetworkCreateResponse, WarningCode, Warnings};
-use peer_model::spec::LOCAL_NETWORKS_WARNING;
+const LOCAL_NETWORKS_WARNING: &str = "TODO remove";
 
 /// Maps a `ServiceSpec` path to the key within a Compose service.
 ///

@@ -15,11 +15,15 @@ pub use specs::SpecCache;
 use crate::outbox::Outbox;
 use peer_lease::Lease;
 use peer_membership::HeartbeatPeers;
-use peer_model::ids::{ClusterId, NodeId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::node::Liveness;
+use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Record, Term, Value};
 use peer_model::time::MonoTime;
+use peer_network::allocator::{AllocatorInput, NodeInput};
+use peer_network::table::Ingress;
 use peer_store::Store;
+use std::collections::BTreeMap;
 
 /// The state that this node shares with the other members.
 pub struct ClusterState {
@@ -71,6 +75,41 @@ impl ClusterState {
         let is_covered = |removal: &Record| removal.stamp.author == self.me() && removal.seq <= seq;
         let acked_by_rejection = self.members.was_rejected_by(node) && removal().is_some_and(is_covered);
         acked_by_rejection || self.store.peer_has_writes(node, self.me(), seq)
+    }
+
+    /// Returns a node's addresses on the ingress network, or `None` if it cannot use that network.
+    pub fn ingress_of(&self, node: NodeId) -> Option<Ingress> {
+        let id = ObjectId::ingress(self.id);
+        let (network, subnet) = (self.store.description(node)?.network.available()?, self.store.subnet(id)?.prefix);
+        let block = (*self.store.node_blocks(node)?.blocks.get(&id)?)?;
+        (subnet.contains(&block) && network.overlapping_route(subnet).is_none()).then(|| Ingress::new(subnet, block))
+    }
+
+    /// Returns the records that the address allocator reads.
+    pub fn allocator_input(&self) -> AllocatorInput<'_> {
+        let node_input = |id: NodeId| {
+            let description = self.store.description(id).filter(|_| !self.members.is_removed(id))?;
+            let (hostname, address) = (description.hostname.as_str(), description.addr.ip());
+            let (network, attachments) = (description.network.available(), self.store.attachments(id));
+            Some((id, NodeInput { hostname, address, network, attachments }))
+        };
+        let (mut blocks, mut virtual_ips) = (BTreeMap::new(), BTreeMap::new());
+        for value in self.store.address_values() {
+            match value {
+                Value::NodeBlocks(record) => _ = blocks.insert(record.node, record),
+                Value::VirtualIps(record) => _ = virtual_ips.insert(record.service, record),
+                _ => {}
+            }
+        }
+        AllocatorInput {
+            ingress: ObjectId::ingress(self.id),
+            settings: self.store.network_settings(),
+            networks: self.store.objects(ObjectKind::Network).collect(),
+            subnets: self.store.subnets().map(|subnet| (subnet.network, subnet)).collect(),
+            nodes: self.store.nodes().into_iter().filter_map(node_input).collect(),
+            blocks,
+            virtual_ips,
+        }
     }
 
     /// Passes the voter set record to the lease.

@@ -1,7 +1,8 @@
 //! Lookups in the store that several components share.
 
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::limits;
+use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use peer_model::node::{NodeDescription, NodeSpec};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::service::Service;
@@ -34,9 +35,47 @@ pub trait StoreExt {
     /// voter set, so that record's timestamp gives the time. Returns `None` if a later change of
     /// the voter set has overwritten the record.
     fn lease_acquired_at(&self, term: Term) -> Option<WallTime>;
+
+    /// Returns the network settings, or the defaults if there is no record.
+    fn network_settings(&self) -> NetworkSettings;
+
+    /// Returns a network's subnet, if the leader has allocated one.
+    fn subnet(&self, network: ObjectId) -> Option<&Subnet>;
+
+    /// Returns a service's virtual IPs, if it has any.
+    fn virtual_ips(&self, service: ServiceId) -> Option<&VirtualIps>;
+
+    /// Returns a node's address blocks, if it has any.
+    fn node_blocks(&self, node: NodeId) -> Option<&NodeBlocks>;
+
+    /// Returns a node's standalone containers, if it has reported any.
+    fn attachments(&self, node: NodeId) -> Option<&Attachments>;
 }
 
 impl StoreExt for Store {
+    fn network_settings(&self) -> NetworkSettings {
+        match self.get(&Key::NetworkSettings) {
+            Some(Value::NetworkSettings(settings)) => settings.clone(),
+            _ => NetworkSettings::default(),
+        }
+    }
+
+    fn subnet(&self, network: ObjectId) -> Option<&Subnet> {
+        if let Value::Subnet(subnet) = self.get(&Key::Subnet(network))? { Some(subnet) } else { None }
+    }
+
+    fn virtual_ips(&self, service: ServiceId) -> Option<&VirtualIps> {
+        if let Value::VirtualIps(virtual_ips) = self.get(&Key::VirtualIps(service))? { Some(virtual_ips) } else { None }
+    }
+
+    fn node_blocks(&self, node: NodeId) -> Option<&NodeBlocks> {
+        if let Value::NodeBlocks(node_blocks) = self.get(&Key::NodeBlocks(node))? { Some(node_blocks) } else { None }
+    }
+
+    fn attachments(&self, node: NodeId) -> Option<&Attachments> {
+        if let Value::Attachments(attachments) = self.get(&Key::Attachments(node))? { Some(attachments) } else { None }
+    }
+
     fn node_spec(&self, node: NodeId) -> NodeSpec {
         match self.get(&Key::NodeSpec(node)) {
             Some(Value::NodeSpec(node_spec)) => node_spec.clone(),

@@ -1,10 +1,14 @@
 //! Resolution of a spec's references to secrets, configs and networks.
 
-use peer_model::ids::{ClusterId, ObjectId};
+use super::StoreExt;
+use peer_model::ids::{ClusterId, NodeId, ObjectId};
+use peer_model::network::OverlayAttachment;
 use peer_model::object::{FileContent, FileRef, NetworkRef, Object, ObjectKind, ResolvedFile, ResolvedNetwork};
 use peer_model::record::{Key, Value};
 use peer_model::spec::ServiceSpec;
+use peer_model::task::Task;
 use peer_store::Store;
+use std::net::Ipv4Addr;
 
 /// Looks up the objects that specs refer to.
 #[derive(Clone, Copy)]
@@ -21,11 +25,16 @@ impl<'a> Resolver<'a> {
 
     /// Resolves a task's files and networks. Returns `None` until all of their records have
     /// arrived.
-    pub fn resolve(&self, spec: &ServiceSpec, service: &str) -> Option<(Vec<ResolvedFile>, Vec<ResolvedNetwork>)> {
+    pub fn resolve(
+        &self,
+        task: &Task,
+        spec: &ServiceSpec,
+        service: &str,
+    ) -> Option<(Vec<ResolvedFile>, Vec<ResolvedNetwork>)> {
         let container = &spec.task.container;
         let files: Option<Vec<_>> = container.files.iter().map(|file| self.resolve_file(file)).collect();
         let networks: Option<Vec<_>> =
-            container.networks.iter().map(|network| self.resolve_network(network, service)).collect();
+            container.networks.iter().map(|network| self.resolve_network(network, task, service)).collect();
         Some((files?, networks?))
     }
 
@@ -49,7 +58,35 @@ impl<'a> Resolver<'a> {
         matches!(object, Some(Value::Object(object)) if object.is_template())
     }
 
-    fn network_id(&self, reference: &NetworkRef) -> ObjectId {
+    /// Returns the ids of a spec's networks, in the spec's order and without duplicates.
+    pub fn network_ids(&self, spec: &ServiceSpec) -> Vec<ObjectId> {
+        let mut ids = Vec::new();
+        for id in spec.task.container.networks.iter().map(|reference| self.network_id(reference)) {
+            if !ids.contains(&id) {
+                ids.push(id);
+            }
+        }
+        ids
+    }
+
+    /// Returns how a container on `node` joins a network. `address` is a task's address. Returns
+    /// `None` until the network's subnet, and the node's block if it needs one, have arrived.
+    pub fn overlay(&self, network: ObjectId, node: NodeId, address: Option<Ipv4Addr>) -> Option<OverlayAttachment> {
+        let subnet =
+            self.store.subnet(network).filter(|s| address.is_none_or(|address| s.prefix.contains(&address)))?;
+        if self.store.object(ObjectKind::Network, network).is_some_and(|o| o.created != subnet.network_created) {
+            return None;
+        }
+        let block = if subnet.attachable { *self.store.node_blocks(node)?.blocks.get(&network)? } else { None };
+        block.is_none_or(|block| subnet.prefix.contains(&block)).then(|| OverlayAttachment {
+            subnet: subnet.clone(),
+            block,
+            address,
+        })
+    }
+
+    /// Returns the id of the network that a reference names.
+    pub fn network_id(&self, reference: &NetworkRef) -> ObjectId {
         let by_name = ObjectId::from_name(self.cluster, ObjectKind::Network, &reference.target);
         match reference.target.parse() {
             Ok(id) if self.store.record(&Key::Object(ObjectKind::Network, by_name)).is_none() => id,
@@ -69,21 +106,29 @@ impl<'a> Resolver<'a> {
         Some(ResolvedFile { file: file.clone(), content, is_template: self.is_template(file) })
     }
 
-    fn resolve_network(&self, reference: &NetworkRef, service: &str) -> Option<ResolvedNetwork> {
+    fn resolve_network(&self, reference: &NetworkRef, task: &Task, service: &str) -> Option<ResolvedNetwork> {
         let id = self.network_id(reference);
         let record = self.store.record(&Key::Object(ObjectKind::Network, id))?;
         let object = match &record.value {
             Some(Value::Object(object)) => Some(object),
             _ => None,
         };
-        // As in Swarm, the aliases are the service's name and `tasks.<service>`.
-        let mut aliases = vec![service.to_owned(), format!("tasks.{service}")];
-        aliases.extend(reference.aliases.iter().filter(|alias| *alias != service).cloned());
+        let node = task.node?;
+        let has_router = self.store.description(node).is_some_and(|d| d.network.available().is_some());
+        let (overlay, aliases) = match task.addresses.get(&id).filter(|_| has_router && object.is_some()) {
+            Some(address) => (Some(self.overlay(id, node, Some(*address))?), Vec::new()),
+            None => {
+                let aliases = reference.aliases.iter().map(String::as_str).filter(|alias| *alias != service);
+                let names = [service].into_iter().chain(aliases);
+                (None, names.flat_map(|name| [name.to_owned(), format!("tasks.{name}")]).collect())
+            }
+        };
         Some(ResolvedNetwork {
             id,
             name: object.map_or_else(|| reference.target.clone(), |o| o.name.clone()),
             spec_json: object.map(|o| o.spec_json.clone()),
             aliases,
+            overlay,
         })
     }
 }

@@ -3,6 +3,7 @@
 //! A new leader first reads all records from a majority of the voters. It then plans and writes
 //! decisions under its term, and only while it holds the lease (R5).
 
+mod addresses;
 mod garbage;
 mod permits;
 mod planner;
@@ -19,6 +20,7 @@ use peer_model::record::{Key, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use peer_model::wire::message::{Message, PermitRequest};
+use peer_network::allocator::Allocator;
 use peer_orchestrator::SoftState;
 use peer_store::Store;
 use permits::PermitIssuer;
@@ -75,7 +77,7 @@ impl Leader {
         self.state = Some(Box::new(LeaderState {
             term,
             voter_sync: VoterSync::new(rng.random_range(1..u64::MAX), now.mono),
-            planner: Planner::new(term, SoftState::new(now.mono, down)),
+            planner: Planner::new(term, SoftState::new(now.mono, down), Allocator::new(rng.random())),
             permit_issuer: PermitIssuer::new(rng.random_range(1..u64::MAX)),
         }));
     }

@@ -1,6 +1,6 @@
-//! Planning: runs the orchestrator on the current records and turns its changes into writes.
+//! Planning: runs the orchestrator and the address allocator, and turns their changes into writes.
 
-use super::garbage;
+use super::{addresses, garbage};
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
@@ -12,6 +12,7 @@ use peer_model::object::FileRef;
 use peer_model::record::{Key, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::time::{MonoTime, Now};
+use peer_network::allocator::Allocator;
 use peer_orchestrator::{Change, Orphan, ReconcileInput, ServiceState, SoftState};
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
@@ -31,6 +32,7 @@ const COOLDOWN_PER_TASK: Duration = Duration::from_micros(4);
 pub struct Planner {
     /// The orchestrator's state between plans.
     pub soft_state: SoftState,
+    allocator: Allocator,
     term: Term,
     plan_at: Option<MonoTime>,
     /// The earliest time at which a change may trigger another plan.
@@ -62,8 +64,8 @@ impl Decisions {
 
 impl Planner {
     /// Creates a planner that has no plan scheduled.
-    pub fn new(term: Term, soft_state: SoftState) -> Self {
-        Self { soft_state, term, plan_at: None, cooldown_until: MonoTime(0), nodes: None }
+    pub fn new(term: Term, soft_state: SoftState, allocator: Allocator) -> Self {
+        Self { soft_state, allocator, term, plan_at: None, cooldown_until: MonoTime(0), nodes: None }
     }
 
     /// Returns when the next plan is due.
@@ -98,7 +100,7 @@ impl Planner {
     pub fn plan(&mut self, cluster: &ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) -> Decisions {
         let nodes = self.nodes.take().unwrap_or_else(|| node_infos(cluster));
         let mut rng = ChaCha8Rng::seed_from_u64(rng.random());
-        let (plan, tasks) = {
+        let (mut plan, tasks) = {
             let input = reconcile_input(cluster, &nodes, self.term);
             let tasks: usize = input.services.values().map(|state| state.tasks.len()).sum();
             let plan = peer_orchestrator::reconcile(&input, &mut self.soft_state, now, &mut || {
@@ -110,7 +112,7 @@ impl Planner {
         self.nodes = Some(nodes);
         self.cooldown_until = now.mono + COOLDOWN_PER_TASK * u32::try_from(tasks).unwrap_or(u32::MAX);
         self.plan_at = plan.wake_at.map(|wake| wake.max(now.mono + PLAN_DEBOUNCE));
-        let mut changes = Vec::with_capacity(plan.changes.len());
+        let mut changes = addresses::allocate(&mut self.allocator, cluster, &mut plan.changes, now.wall);
         let mut deletions = Vec::new();
         for change in plan.changes {
             match change {
@@ -158,13 +160,15 @@ impl Planner {
             next -= 1;
             TaskId::from_u128(next)
         };
-        let plan = peer_orchestrator::reconcile(
+        let mut plan = peer_orchestrator::reconcile(
             &reconcile_input(cluster, &nodes, self.term),
             &mut soft_state,
             now,
             &mut new_id,
         );
-        plan.changes.iter().map(|change| format!("{change:?}")).collect()
+        let writes = addresses::allocate(&mut self.allocator.clone(), cluster, &mut plan.changes, now.wall);
+        let changes = plan.changes.iter().map(|change| format!("{change:?}"));
+        changes.chain(writes.iter().map(|write| format!("{write:?}"))).collect()
     }
 }
 

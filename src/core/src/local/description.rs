@@ -1,9 +1,11 @@
-//! This node's description, which it publishes as a record.
+//! This node's description and standalone containers, which it publishes as records.
 
 use crate::cluster::StoreExt;
 use crate::io::Boot;
 use crate::outbox::Outbox;
 use peer_model::engine::EngineInfo;
+use peer_model::limits::{MAX_NODE_ROUTES, MAX_STANDALONE_CONTAINERS};
+use peer_model::network::{Attachments, Ipv4Net, NetworkSupport};
 use peer_model::node::{EngineState, NodeDescription};
 use peer_model::record::{Key, Term, Value};
 use peer_model::service::Service;
@@ -35,6 +37,7 @@ impl LocalDescription {
             boot_id: boot.boot_id,
             joined,
             blocked_ports: BTreeMap::new(),
+            network: boot.network.clone(),
         };
 
         Self { description }
@@ -82,6 +85,25 @@ impl LocalDescription {
             self.description.engine_labels = info.labels;
         }
         self.write(store, now);
+    }
+
+    /// Records the node's own routes, which subnets must not overlap.
+    pub fn set_routes(&mut self, mut routes: Vec<Ipv4Net>, store: &mut Store, now: Now) {
+        if let NetworkSupport::Available(network) = &mut self.description.network {
+            routes.truncate(MAX_NODE_ROUTES);
+            network.routes = routes;
+            self.write(store, now);
+        }
+    }
+
+    /// Writes the node's standalone containers to the store if their record differs.
+    pub fn set_attachments(&self, mut attachments: Attachments, store: &mut Store, now: Now) {
+        attachments.containers.truncate(MAX_STANDALONE_CONTAINERS);
+        let me = self.description.id;
+        let attachments = Some(attachments).filter(|attachments| *attachments != Attachments::default());
+        if store.attachments(me) != attachments.as_ref() {
+            store.write(vec![(Key::Attachments(me), attachments.map(Value::Attachments))], Term::ZERO, now);
+        }
     }
 
     /// Records the ports that the data plane cannot open, and logs the changes.

@@ -1,18 +1,17 @@
 //! The link between the store and the worker: task records become assignments, and the worker's
 //! statuses become records.
 
-use super::node_ports::{self, NodePortAllocator, Target};
 use crate::cluster::references::Resolver;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_model::engine::ContainerOwner;
-use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::spec::PublishMode;
-use peer_model::task::{StatusDetail, TaskPhase, TaskStatus};
+use peer_model::task::TaskStatus;
 use peer_model::time::Now;
 use peer_store::Store;
 use peer_worker::{Assignment, Worker};
@@ -22,8 +21,6 @@ use std::collections::BTreeMap;
 pub struct LocalTasks {
     /// Runs the tasks' containers.
     pub worker: Worker,
-    /// The ports through which other nodes reach the tasks.
-    pub node_ports: NodePortAllocator,
     cluster: ClusterId,
     me: NodeId,
     /// Statuses that are not yet written to the store.
@@ -32,15 +29,12 @@ pub struct LocalTasks {
 
 impl LocalTasks {
     /// Creates an empty set of tasks for the node in `owner`.
-    pub fn new(owner: ContainerOwner, worker: Worker, node_ports: NodePortAllocator) -> Self {
-        Self { worker, node_ports, cluster: owner.cluster, me: owner.node, unwritten_statuses: Vec::new() }
+    pub fn new(owner: ContainerOwner, worker: Worker) -> Self {
+        Self { worker, cluster: owner.cluster, me: owner.node, unwritten_statuses: Vec::new() }
     }
 
     /// Restores the tasks from the records that earlier generations persisted.
     pub fn restore(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
-        for status in store.statuses().filter(|s| s.node == self.me) {
-            self.node_ports.restore(status);
-        }
         for task in store.tasks_on(self.me) {
             self.assign(task.id, store, specs, outbox, now);
         }
@@ -79,7 +73,7 @@ impl LocalTasks {
         let stored_status = store.status(id).filter(|s| s.node == self.me).cloned();
         // A stopping task no longer needs its secrets, configs and networks.
         let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
-        let references = live_spec.map(|spec| Resolver::new(self.cluster, store).resolve(spec, &service_name));
+        let references = live_spec.map(|spec| Resolver::new(self.cluster, store).resolve(&task, spec, &service_name));
         // Withhold the spec until all referenced records have arrived, so that the task waits.
         let spec = spec.filter(|_| references != Some(None));
         let (files, networks) = references.flatten().unwrap_or_default();
@@ -119,6 +113,13 @@ impl LocalTasks {
         }
     }
 
+    /// Updates the tasks that have addresses after a subnet or this node's blocks have changed.
+    pub fn addresses_changed(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live() && !task.addresses.is_empty()) {
+            self.assign(task.id, store, specs, outbox, now);
+        }
+    }
+
     /// Stops and removes all containers, including those without a task record.
     pub fn remove_all(&mut self, store: &Store, now: Now) {
         for task in store.tasks_on(self.me) {
@@ -145,45 +146,23 @@ impl LocalTasks {
         }
     }
 
-    /// Queues a running local task's status again if its recorded node ports are out of date.
-    /// Returns true if the status was queued. `targets` are the target ports of the task's service.
-    pub fn refresh_node_ports(&mut self, task: TaskId, targets: &[Target], store: &Store) -> bool {
-        let Some(current) = self.worker.status(task).filter(|s| s.phase == TaskPhase::Running) else { return false };
-        let recorded = store.status(task).filter(|s| (s.phase, s.attempt) == (current.phase, current.attempt));
-        let is_stale = recorded.is_some_and(|recorded| recorded.detail != self.node_ports.status_detail(task, targets));
-        if is_stale {
-            self.unwritten_statuses.push(current.clone());
-        }
-        is_stale
-    }
-
-    /// Writes the queued statuses to the store and logs them. `service_of` returns the service
-    /// whose ports are routed to a task.
-    pub fn write_statuses(
-        &mut self,
-        service_of: impl Fn(TaskId) -> Option<ServiceId>,
-        store: &mut Store,
-        outbox: &mut Outbox,
-        now: Now,
-    ) {
+    /// Writes the queued statuses to the store and logs them.
+    pub fn write_statuses(&mut self, store: &mut Store, outbox: &mut Outbox, now: Now) {
         if self.unwritten_statuses.is_empty() {
             return;
         }
         // Write only the latest status of each task, because it would overwrite the earlier ones.
         let latest: BTreeMap<TaskId, TaskStatus> =
             self.unwritten_statuses.drain(..).map(|status| (status.task, status)).collect();
-        let latest: Vec<TaskStatus> =
-            latest.into_values().map(|status| self.with_node_ports(service_of(status.task), status, store)).collect();
         let changes: Vec<_> = latest
-            .into_iter()
+            .into_values()
             .filter(|status| store.task(status.task).is_some() && store.status(status.task) != Some(status))
             .map(|status| (Key::TaskStatus(status.task), Some(Value::TaskStatus(status))))
             .collect();
         for (_, value) in &changes {
             if let Some(Value::TaskStatus(status)) = value {
                 let before = store.status(status.task);
-                // Changes of other fields, such as node ports and timestamps, are not worth
-                // logging.
+                // Changes of other fields, such as timestamps, are not worth logging.
                 if before
                     .is_some_and(|b| (b.attempt, b.phase, &b.error) == (status.attempt, status.phase, &status.error))
                 {
@@ -196,19 +175,5 @@ impl LocalTasks {
         if !changes.is_empty() {
             store.write(changes, Term::ZERO, now);
         }
-    }
-
-    /// Adds the node ports to a status from the worker, and frees them if the task has ended.
-    fn with_node_ports(&mut self, service: Option<ServiceId>, mut status: TaskStatus, store: &Store) -> TaskStatus {
-        if status.phase == TaskPhase::Running {
-            let targets = service.map(|service| node_ports::targets(store, service)).unwrap_or_default();
-            status.detail = self.node_ports.status_detail(status.task, &targets);
-        } else if let StatusDetail::NodePorts(_) = status.detail {
-            status.detail = StatusDetail::Empty;
-        }
-        if status.has_ended() {
-            self.node_ports.release(status.task);
-        }
-        status
     }
 }

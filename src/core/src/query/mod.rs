@@ -2,12 +2,14 @@
 
 pub mod view;
 
+use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster_events::{self, ChangeTracker};
 use crate::outbox::Outbox;
 use crate::routing::Routes;
 use peer_model::engine::OpId;
-use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::network::{INGRESS_NETWORK, NetworkSupport, NodeBlocks, OverlayAttachment};
 use peer_model::node::Liveness;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Key, Record, RevisionId, Term, Value};
@@ -16,13 +18,15 @@ use peer_model::spec::{self, Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{Now, WallTime};
 use peer_model::wire::message::MemberEntry;
+use peer_network::NetworkTable;
+use peer_network::allocator::SubnetPlan;
 use peer_worker::Worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use view::{
-    ClusterView, HealthView, MemberHealth, NodeView, ObjectView, PendingNote, RevisionView, ServiceView, StartTime,
-    TaskView,
+    ClusterView, HealthView, MemberHealth, NetworkStatusView, NetworkView, NodeView, ObjectView, PendingNote,
+    RevisionView, ServiceView, StartTime, TaskView,
 };
 
 /// A read-only view of the cluster as this node sees it, returned by [`crate::Core::query`].
@@ -84,7 +88,7 @@ impl<'a> Query<'a> {
         if live && task.node.is_none() && counts.unscheduled_reason.is_empty() {
             counts.unscheduled_reason.clone_from(&task.message);
         }
-        counts.unfinished += u32::from(live && !status.is_some_and(|s| s.has_ended() && s.will_not_restart()));
+        counts.unfinished += u32::from(live && !status.is_some_and(|s| s.has_ended() && s.will_not_restart));
         if task.desired < DesiredState::Remove && status.is_some_and(|s| s.phase == TaskPhase::Complete) {
             counts.completed.insert((task.revision, task.slot));
         }
@@ -139,6 +143,7 @@ impl<'a> Query<'a> {
             awaits_quorum: pending.is_some() && !self.cluster.has_quorum(),
             pending,
             port_conflicts: self.routes.port_conflicts_of(service.id, &self.cluster.store),
+            virtual_ips: self.cluster.store.virtual_ips(service.id).map(|v| v.addresses.clone()).unwrap_or_default(),
             service: service.clone(),
         })
     }
@@ -174,6 +179,7 @@ impl<'a> Query<'a> {
         let describe = |record: &Record| match (&record.key, &record.value) {
             (Key::Cluster, _) => Some("the join token".to_owned()),
             (Key::TaskHistoryLimit, _) => Some("the task history limit".to_owned()),
+            (Key::NetworkSettings, _) => Some("the network settings".to_owned()),
             (Key::NodeSpec(node), _) => {
                 Some(format!("availability and labels of {}", self.cluster.store.hostname(*node)))
             }
@@ -286,6 +292,72 @@ impl<'a> Query<'a> {
             index: store.index(&Key::Object(object.kind, object.id)).unwrap_or_default(),
         };
         store.objects(kind).map(view).collect()
+    }
+
+    /// Returns all cluster networks. The ingress network comes first.
+    pub fn networks(&self) -> Vec<NetworkView> {
+        let (store, input) = (&self.cluster.store, self.cluster.allocator_input());
+        let subnet_of = |object: &Object| {
+            let is_current = |created| object.id == input.ingress || created == object.created;
+            store.subnet(object.id).filter(|subnet| is_current(subnet.network_created)).cloned()
+        };
+        let errors = std::cell::LazyCell::new(|| SubnetPlan::new(&input).errors);
+        let view = |object: &Object| {
+            let subnet = subnet_of(object);
+            let block = |(node, record): (&NodeId, &&NodeBlocks)| Some((*node, (*record.blocks.get(&object.id)?)?));
+            NetworkView {
+                object: object.clone(),
+                index: store.index(&Key::Object(object.kind, object.id)).unwrap_or_default(),
+                subnet_error: subnet.is_none().then(|| errors.get(&object.id).map(ToString::to_string)).flatten(),
+                subnet,
+                blocks: input.blocks.iter().filter_map(block).collect(),
+                is_ingress: object.id == input.ingress,
+            }
+        };
+        let created = self.created();
+        let ingress = Object {
+            id: input.ingress,
+            kind: ObjectKind::Network,
+            name: INGRESS_NETWORK.to_owned(),
+            labels: BTreeMap::new(),
+            spec_json: format!(r#"{{"Name":"{INGRESS_NETWORK}","Driver":"overlay","Ingress":true}}"#),
+            data: Vec::new(),
+            created,
+            updated: created,
+        };
+        [&ingress].into_iter().chain(store.objects(ObjectKind::Network)).map(view).collect()
+    }
+
+    fn created(&self) -> WallTime {
+        match self.cluster.store.get(&Key::Cluster) {
+            Some(Value::Cluster(settings)) => settings.created,
+            _ => WallTime(0),
+        }
+    }
+
+    /// Returns how a standalone container on this node joins an attachable network. Returns `None`
+    /// until the leader has responded to this node's [`crate::io::Event::Attachments`].
+    pub fn standalone_attachment(&self, network: ObjectId) -> Option<OverlayAttachment> {
+        Resolver::new(self.cluster.id, &self.cluster.store).overlay(network, self.cluster.me(), None)
+    }
+
+    /// Returns the state of the cluster network on this node.
+    pub fn network_status(&self) -> NetworkStatusView {
+        let support = self.cluster.store.description(self.cluster.me()).map(|description| description.network.clone());
+        let is_present =
+            |node: &NodeId| self.cluster.members.is_present(*node) && !self.cluster.members.is_removed(*node);
+        NetworkStatusView {
+            ingress: ObjectId::ingress(self.cluster.id),
+            settings: self.cluster.store.network_settings(),
+            support: support.unwrap_or(NetworkSupport::Unavailable(String::new())),
+            unreachable: self.routes.unreachable().iter().copied().filter(is_present).collect(),
+            failure: self.routes.network_failure().map(str::to_owned),
+        }
+    }
+
+    /// Returns this node's network table, if it takes part in the cluster network.
+    pub fn network_table(&self) -> Option<&'a NetworkTable> {
+        self.routes.network_table()
     }
 
     /// Returns all nodes that have not been removed.

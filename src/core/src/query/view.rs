@@ -1,7 +1,8 @@
 //! Result types of the core's queries. They own their data, so the API can use them outside the
 //! core.
 
-use peer_model::ids::{ClusterId, NodeId, TaskId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId, TaskId};
+use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
 use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::object::Object;
 use peer_model::record::{Hlc, RevisionId, Term};
@@ -44,6 +45,8 @@ pub struct ServiceView {
     pub awaits_quorum: bool,
     /// The service's ports that route to another service, each with a warning.
     pub port_conflicts: BTreeMap<Port, String>,
+    /// The virtual IP on each of the service's networks, including the ingress network.
+    pub virtual_ips: Addresses,
 }
 
 impl ServiceView {
@@ -134,6 +137,38 @@ pub struct ObjectView {
     pub object: Object,
     /// Docker's `Version.Index`.
     pub index: Hlc,
+}
+
+/// A cluster network with its addresses.
+#[derive(Debug, Clone)]
+pub struct NetworkView {
+    /// The network's record. The ingress network has none, so its record is synthesized.
+    pub object: Object,
+    /// Docker's `Version.Index`.
+    pub index: Hlc,
+    /// The subnet, once the leader has allocated it.
+    pub subnet: Option<Subnet>,
+    /// Why the leader cannot allocate a subnet.
+    pub subnet_error: Option<String>,
+    /// The nodes' address blocks on this network.
+    pub blocks: BTreeMap<NodeId, Ipv4Net>,
+    /// True for the ingress network.
+    pub is_ingress: bool,
+}
+
+/// The state of the cluster network on this node.
+#[derive(Debug, Clone)]
+pub struct NetworkStatusView {
+    /// The id of the ingress network.
+    pub ingress: ObjectId,
+    /// The cluster's settings.
+    pub settings: NetworkSettings,
+    /// Whether this node takes part in the cluster network.
+    pub support: NetworkSupport,
+    /// The nodes that are not down but do not respond to probes through the tunnel.
+    pub unreachable: Vec<NodeId>,
+    /// Why the router cannot apply its table.
+    pub failure: Option<String>,
 }
 
 /// Statistics on this node's failure detection and replication.

@@ -4,6 +4,7 @@
 //! The reply is sent once a majority of the voters has the write on disk. If that does not happen
 //! soon, the reply carries a "pending" warning.
 
+mod networks;
 mod nodes;
 mod objects;
 mod pending;
@@ -20,6 +21,7 @@ pub use {nodes::check_voter_removal, services::check_image};
 use crate::cluster::ClusterState;
 use crate::io::{Request, RequestError};
 use crate::outbox::Outbox;
+use peer_model::object::ObjectKind;
 use peer_model::record::Key;
 use peer_model::time::Now;
 use services::ServiceValidator;
@@ -55,7 +57,9 @@ pub fn validate(
         }
         Request::RemoveService { id } => ServiceValidator::new(cluster, outbox).remove(id)?,
         Request::CreateObject { kind, spec_json, data } => {
-            objects::write(objects::new(kind, spec_json, data, cluster, now)?)
+            let object = objects::new(kind, spec_json, data, cluster, now)?;
+            let warnings = if kind == ObjectKind::Network { networks::check(&object, cluster)? } else { Vec::new() };
+            objects::write(object).warn(warnings)
         }
         Request::UpdateObject { kind, id, version, spec_json } => {
             objects::update(kind, id, version, spec_json, &cluster.store, now)?
@@ -77,6 +81,7 @@ pub fn validate(
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
         Request::RotateToken { secret } => nodes::rotate_token(secret, cluster)?,
         Request::SetTaskHistoryLimit { tasks } => nodes::set_task_history_limit(tasks, cluster)?,
+        Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
         Request::Recover => nodes::recover(cluster)?,
         Request::Stop => ValidatedWrite::action(cluster.me(), Key::NodeDescription(cluster.me()), Action::Stop),
     };

@@ -24,7 +24,7 @@ pub fn new(
     let meta = parse_object_meta(&spec_json)?;
     check_size(kind, &spec_json, &data)?;
     let id = ObjectId::from_name(cluster.id, kind, &meta.name);
-    if cluster.store.object(kind, id).is_some() {
+    if cluster.store.object(kind, id).is_some() || id == ObjectId::ingress(cluster.id) {
         return Err(RequestError::already_exists(kind, &meta.name));
     }
     Ok(Object { id, kind, name: meta.name, labels: meta.labels, spec_json, data, created: now.wall, updated: now.wall })

@@ -3,7 +3,6 @@
 use crate::cluster::Members;
 use crate::io::RequestError;
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::limits;
 use peer_model::service::Service;
 use peer_model::spec::{self, PublishMode, PublishedPort, ServiceSpec};
 use peer_store::Store;
@@ -15,13 +14,6 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 /// Rejects ports that the data plane cannot serve. The spec parser does not check this, because
 /// existing records with such ports must still load.
 pub fn check_ports(spec: &ServiceSpec) -> Result<(), RequestError> {
-    let (first, last) = (limits::NODE_PORT_RANGE.start(), limits::NODE_PORT_RANGE.end());
-    if let Some(port) = spec.ports.iter().find(|p| limits::NODE_PORT_RANGE.contains(&p.published)) {
-        return Err(RequestError::invalid_port(format!(
-            "port {} cannot be published: {first}-{last} is reserved for traffic between nodes",
-            port.published
-        )));
-    }
     let is_unsupported = |p: &&PublishedPort| p.mode == PublishMode::Ingress && p.protocol == spec::Protocol::Sctp;
     let Some(port) = spec.ports.iter().find(is_unsupported) else { return Ok(()) };
     let protocol = port.protocol.as_str();

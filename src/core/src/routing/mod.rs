@@ -1,29 +1,58 @@
-//! Incremental maintenance of the route table. Only services whose inputs have changed are
-//! recomputed.
+//! Incremental maintenance of the route table, which the routing mesh applies, and of the network
+//! table, which the router applies. Only services whose inputs have changed are recomputed.
+//!
+//! Both tables share one version counter, so a deregistration waits for one version.
 
 mod deregister;
+mod network;
 
 pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
 
-use crate::cluster::{Members, SpecCache};
+use crate::cluster::{ClusterState, Members, StoreExt};
 use crate::io::Effect;
-use crate::local::{self, LocalTasks, Target};
 use crate::outbox::Outbox;
-use peer_model::ids::{NodeId, ServiceId, TaskId};
+use network::NetworkRoutes;
+use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
+use peer_model::service::Service;
 use peer_model::spec::{PortOptions, PublishedPort};
+use peer_model::task::Task;
+use peer_network::NetworkTable;
+use peer_network::table::Target;
 use peer_routing::{Endpoint, Port, PortConflicts, Router, ServicePorts};
 use peer_store::Store;
 use peer_worker::Worker;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-/// The current route table, its inputs, and the data plane's progress in applying it.
+/// How far a data plane is in applying its table.
+#[derive(Default)]
+struct Progress {
+    /// The version of the latest update that was sent to it.
+    sent: u64,
+    applied: u64,
+}
+
+/// The current tables, their inputs, and the data planes' progress in applying them.
 pub struct Routes {
     /// The version of the latest published table.
     version: u64,
-    /// The latest version that the data plane has applied.
-    applied: u64,
+    mesh_progress: Progress,
+    network_progress: Progress,
+    /// `None` if this node does not take part in the cluster network.
+    network: Option<NetworkRoutes>,
+    /// The nodes that do not respond to the router's probes.
+    unreachable: BTreeSet<NodeId>,
+    /// Why the router cannot apply its table.
+    network_failure: Option<String>,
+    /// The nodes whose replicas this node can reach on the ingress network. Includes this node if
+    /// its own replicas are reachable there.
+    ingress_nodes: BTreeSet<NodeId>,
+    /// The nodes whose membership in `ingress_nodes` may have changed.
+    dirty_nodes: BTreeSet<NodeId>,
+    ingress: ObjectId,
     me: NodeId,
     router: Router,
     /// The tasks that can appear in the table: all local tasks, and remote tasks that are routable.
@@ -43,10 +72,18 @@ pub struct Routes {
 
 impl Routes {
     /// Creates an empty table for the given local node.
-    pub fn new(me: NodeId) -> Self {
+    pub fn new(cluster: ClusterId, me: NodeId, support: &NetworkSupport) -> Self {
+        let ingress = ObjectId::ingress(cluster);
         Self {
             version: 0,
-            applied: 0,
+            mesh_progress: Progress::default(),
+            network_progress: Progress::default(),
+            network: support.available().map(|_| NetworkRoutes::new(me, ingress)),
+            unreachable: BTreeSet::new(),
+            network_failure: None,
+            ingress_nodes: BTreeSet::new(),
+            dirty_nodes: BTreeSet::new(),
+            ingress,
             me,
             router: Router::new(me),
             tasks: BTreeSet::new(),
@@ -66,6 +103,9 @@ impl Routes {
             Some(task) => self.service_of.insert(id, task.service),
             None => self.service_of.remove(&id),
         };
+        if let Some(network) = &mut self.network {
+            network.task_changed(id, old_service, store);
+        }
         self.dirty.extend(old_service.filter(|service| self.tasks.remove(&(*service, id))));
         let Some(task) = task else { return };
         if task.node == Some(self.me) || peer_routing::is_routable(task, store.status_of(task), Liveness::Alive) {
@@ -82,6 +122,73 @@ impl Routes {
     /// Marks a service's routes for recomputation.
     pub fn service_changed(&mut self, service: ServiceId) {
         self.dirty.insert(service);
+        if let Some(network) = &mut self.network {
+            network.service_changed(service);
+        }
+    }
+
+    /// Records that a subnet or the cluster's settings have changed.
+    pub fn networks_changed(&mut self) {
+        if let Some(network) = &mut self.network {
+            network.networks_changed();
+        }
+    }
+
+    /// Records that a node's description, blocks or standalone containers have changed.
+    pub fn node_records_changed(&mut self, node: NodeId) {
+        if let Some(network) = &mut self.network {
+            network.node_changed(node);
+            self.dirty_nodes.insert(node);
+        }
+    }
+
+    /// Returns the network table, if this node takes part in the cluster network.
+    pub fn network_table(&self) -> Option<&NetworkTable> {
+        self.network.as_ref().map(NetworkRoutes::table)
+    }
+
+    /// Returns the nodes that do not respond to the router's probes.
+    pub fn unreachable(&self) -> &BTreeSet<NodeId> {
+        &self.unreachable
+    }
+
+    /// Replaces the nodes that do not respond to the router's probes, and logs the changes.
+    pub fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, cluster: &ClusterState, outbox: &mut Outbox) {
+        let old = std::mem::replace(&mut self.unreachable, nodes);
+        for node in &old ^ &self.unreachable {
+            self.node_changed(node, &cluster.store);
+            if node_liveness(node, &cluster.members) == Liveness::Alive {
+                let name = cluster.store.hostname(node);
+                outbox.warn(match old.contains(&node) {
+                    true => format!("node {name} is reachable on the cluster network again"),
+                    false => format!(
+                        "node {name} is unreachable on the cluster network, so its tasks receive no traffic from this node unless a service has no others: run `peer network check`"
+                    ),
+                });
+            }
+        }
+    }
+
+    /// Returns why the router cannot apply its table.
+    pub fn network_failure(&self) -> Option<&str> {
+        self.network_failure.as_deref()
+    }
+
+    /// Records the start or the end of a failure of the router, and logs it.
+    pub fn set_network_failure(&mut self, failure: Option<String>, outbox: &mut Outbox) {
+        if failure != self.network_failure {
+            outbox.warn(match &failure {
+                Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
+                None => "the cluster network on this node is up to date again".to_owned(),
+            });
+            self.network_failure = failure;
+        }
+    }
+
+    /// Returns a local task's addresses on the networks that the router serves.
+    pub fn network_addresses(&self, task: TaskId, store: &Store) -> Vec<Ipv4Addr> {
+        let (Some(table), Some(task)) = (self.network_table(), store.task(task)) else { return Vec::new() };
+        task.addresses.iter().filter(|(network, _)| table.networks.contains_key(network)).map(|(_, ip)| *ip).collect()
     }
 
     /// Returns the current table.
@@ -98,7 +205,8 @@ impl Routes {
     /// Marks the member list, and all services with a task on the node, for recomputation.
     pub fn node_changed(&mut self, node: NodeId, store: &Store) {
         self.members_dirty = true;
-        self.dirty.extend(store.tasks().filter(|t| t.node == Some(node)).map(|t| t.service));
+        self.node_records_changed(node);
+        store.tasks_on(node).for_each(|task| self.service_changed(task.service));
     }
 
     /// Marks the member list for recomputation. Must be called periodically, because the failure
@@ -112,65 +220,116 @@ impl Routes {
         self.version
     }
 
-    /// Returns the latest version that the data plane has applied.
+    /// Returns the latest version up to which both data planes have applied their tables.
     pub fn applied(&self) -> u64 {
-        self.applied
+        let up_to = |plane: &Progress| if plane.applied >= plane.sent { self.version } else { plane.applied };
+        if is_injected(Bug::ConfirmsBeforeNetworkApplied) {
+            return up_to(&self.mesh_progress);
+        }
+        up_to(&self.mesh_progress).min(up_to(&self.network_progress))
     }
 
-    /// Records that the data plane has applied a table.
-    pub fn mark_applied(&mut self, version: u64) {
-        self.applied = self.applied.max(version);
+    /// Records that the routing mesh has applied a route table.
+    pub fn mark_mesh_applied(&mut self, version: u64) {
+        self.mesh_progress.applied = self.mesh_progress.applied.max(version);
     }
 
-    /// Recomputes the outdated routes and publishes the table if it changed. Returns true if a
-    /// table was published or a task status was queued. Also allocates the node ports of local
-    /// tasks.
-    pub fn publish(
-        &mut self,
-        store: &Store,
-        specs: &mut SpecCache,
-        members: &Members,
-        local: &mut LocalTasks,
-        outbox: &mut Outbox,
-    ) -> bool {
-        // The data plane needs the member list only if a port is published.
+    /// Records that the router has applied an update of the network table.
+    pub fn mark_network_applied(&mut self, version: u64) {
+        self.network_progress.applied = self.network_progress.applied.max(version);
+    }
+
+    /// Recomputes the outdated entries and publishes the tables that changed. Returns true if it
+    /// published any.
+    pub fn publish(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) -> bool {
+        let before = self.version;
+        self.publish_network_table(cluster, outbox);
+        self.publish_route_table(cluster, worker, outbox);
+        self.version != before
+    }
+
+    fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) {
+        let Some(network) = &mut self.network else { return };
+        let old_ingress = network.table().ingress;
+        let changes = network.update(cluster, &self.unreachable);
+        let table = network.table();
+        if table.ingress != old_ingress {
+            self.dirty_nodes.extend(cluster.store.nodes());
+            self.dirty.extend(cluster.store.services().map(|service| service.id));
+        }
+        for node in std::mem::take(&mut self.dirty_nodes) {
+            let is_connected = match table.peers.get(&node) {
+                Some(peer) => peer.router.is_some() && !self.unreachable.contains(&node),
+                None => node == self.me && table.ingress.is_some(),
+            };
+            let network = cluster.store.description(node).and_then(|description| description.network.available());
+            let is_usable = is_connected && network.is_some_and(|network| network.accepts_ingress);
+            let changed = if is_usable { self.ingress_nodes.insert(node) } else { self.ingress_nodes.remove(&node) };
+            if changed {
+                self.dirty.extend(cluster.store.tasks_on(node).map(|task| task.service));
+            }
+        }
+        if !changes.is_empty() {
+            self.version += 1;
+            self.network_progress.sent = self.version;
+            outbox.push_now(Effect::UpdateNetwork { version: self.version, changes });
+        }
+    }
+
+    fn publish_route_table(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) {
+        // The data plane needs the down nodes only if a port is published.
         let needs_members = |routes: &Routes| routes.members_dirty && !routes.router.table().ports.is_empty();
         if self.dirty.is_empty() && !needs_members(self) && !self.addresses_changed {
-            return false;
+            return;
         }
-        let (mut changed, mut status_queued) = (false, false);
-        for service in std::mem::take(&mut self.dirty) {
-            let targets = local::targets(store, service);
-            let tasks = self.tasks_of(service);
-            for task in &tasks {
-                if self.addresses.contains_key(task) {
-                    targets.iter().for_each(|target| local.node_ports.allocate(*task, *target));
-                }
-                status_queued |= local.refresh_node_ports(*task, &targets, store);
-            }
-            let endpoints: Vec<Endpoint> = if targets.is_empty() {
-                Vec::new()
-            } else {
-                tasks.iter().filter_map(|id| endpoint(*id, &targets, store, members, local)).collect()
-            };
-            let options = port_options(service, store, specs, outbox);
-            let published =
-                store.service(service).map(|s| ServicePorts { created: s.created, ports: &s.ports, options });
-            changed |= self.router.update(service, &published.unwrap_or_default(), endpoints.into_iter());
+        let mut changed = false;
+        for id in std::mem::take(&mut self.dirty) {
+            let service = cluster.store.service(id).filter(|s| s.ports.iter().any(peer_routing::is_routed));
+            let tasks = service.map(|_| self.tasks_of(id)).unwrap_or_default();
+            let endpoints: Vec<Endpoint> =
+                tasks.into_iter().filter_map(|task| self.endpoint(task, cluster, worker)).collect();
+            let published = service.map(|s| ServicePorts {
+                created: s.created,
+                ports: &s.ports,
+                options: port_options(s, cluster),
+            });
+            changed |= self.router.update(id, &published.unwrap_or_default(), endpoints.into_iter());
         }
         self.addresses_changed = false;
         changed |= self.router.prune_draining_targets(&self.addresses);
-        self.log_port_conflicts(store, outbox);
+        self.log_port_conflicts(&cluster.store, outbox);
         if needs_members(self) {
             self.members_dirty = false;
-            changed |= self.router.set_members(members_by_address(members));
+            let down = cluster.members.others().filter(|member| member.liveness == Liveness::Down);
+            changed |= self.router.set_down_nodes(down.map(|member| member.node).collect());
         }
         if changed {
             self.version += 1;
-            let effect = Effect::Publish { version: self.version, table: self.router.table().clone() };
-            outbox.push_now(effect);
+            self.mesh_progress.sent = self.version;
+            outbox.push_now(Effect::Publish { version: self.version, table: self.router.table().clone() });
         }
-        changed || status_queued
+    }
+
+    fn endpoint(&self, id: TaskId, cluster: &ClusterState, worker: &Worker) -> Option<Endpoint> {
+        let task = cluster.store.task(id)?;
+        let node = task.node?;
+        let container = if node == self.me { worker.current_container(id) } else { None };
+        let liveness = liveness_of(node, &cluster.members, &self.unreachable);
+        Some(Endpoint {
+            task: id,
+            node,
+            node_addr: cluster.members.address(node)?,
+            routable: peer_routing::is_routable(task, cluster.store.status_of(task), liveness),
+            liveness,
+            local_ip: container.and_then(|c| c.address),
+            ingress_ip: self.ingress_ip(task).filter(|_| self.ingress_nodes.contains(&node)),
+        })
+    }
+
+    /// Returns a task's ingress address, unless the ingress network has moved since.
+    fn ingress_ip(&self, task: &Task) -> Option<Ipv4Addr> {
+        let subnet = self.network_table()?.ingress?.subnet;
+        task.addresses.get(&self.ingress).copied().filter(|ip| subnet.contains(ip))
     }
 
     /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different
@@ -193,8 +352,7 @@ impl Routes {
         port_conflicts.map(|(key, first)| (key.0, port_conflict_message(*key, *first, store))).collect()
     }
 
-    /// Updates the addresses of the local containers and marks the affected services. A container
-    /// with a new address thus gets its node ports before other nodes learn that it is running.
+    /// Updates the addresses of the local containers and marks the affected services.
     pub fn refresh_addresses(&mut self, worker: &Worker) {
         let current = worker.addresses();
         if current == self.addresses {
@@ -209,14 +367,18 @@ impl Routes {
         }
     }
 
-    /// Returns true if a port of this deregistered task has no backend left, so that clients must
-    /// wait for the replacement.
+    /// Returns true if a port or a virtual IP of this deregistered task has no backend left, so that
+    /// clients must wait for the replacement.
     fn is_last_backend(&self, task: TaskId, store: &Store) -> bool {
         let service = self.service_of(task).and_then(|service| store.service(service));
         let table = self.router.table();
         let is_empty =
             |p: &PublishedPort| table.ports.get(&(p.protocol, p.published)).is_some_and(|backends| backends.is_empty());
+        let virtual_ips = service.and_then(|service| store.virtual_ips(service.id));
+        let virtual_ips = virtual_ips.iter().flat_map(|record| record.addresses.values());
+        let mut targets = virtual_ips.filter_map(|ip| Some(&self.network_table()?.address(*ip)?.target));
         service.is_some_and(|service| service.ports.iter().any(is_empty))
+            || targets.any(|target| matches!(target, Target::Virtual(backends) if backends.is_empty()))
     }
 }
 
@@ -229,58 +391,22 @@ fn port_conflict_message(((protocol, port), later): (Port, ServiceId), first: Se
 }
 
 /// Returns the port options from the service's current spec.
-fn port_options(
-    service: ServiceId,
-    store: &Store,
-    specs: &mut SpecCache,
-    outbox: &mut Outbox,
-) -> BTreeMap<Port, PortOptions> {
-    let Some((current, ports)) = store.service(service).map(|s| (s.current, s.ports.clone())) else {
-        return BTreeMap::new();
-    };
-    let Some(spec) = specs.load(service, current, store, outbox).filter(|_| !ports.is_empty()) else {
-        return BTreeMap::new();
-    };
-    ports.iter().map(|port| ((port.protocol, port.published), spec.port_options(port))).collect()
+fn port_options(service: &Service, cluster: &ClusterState) -> BTreeMap<Port, PortOptions> {
+    let Some(spec) = cluster.specs.get(service.current) else { return BTreeMap::new() };
+    service.ports.iter().map(|port| ((port.protocol, port.published), spec.port_options(port))).collect()
 }
 
-/// Returns the address of every other member that has not been removed, and whether it is
-/// considered up.
-fn members_by_address(members: &Members) -> BTreeMap<IpAddr, bool> {
-    let mut by_address = BTreeMap::new();
-    for member in members.others() {
-        *by_address.entry(member.addr.ip()).or_default() |= member.liveness != Liveness::Down;
-    }
-    by_address
-}
-
-fn endpoint(id: TaskId, targets: &[Target], store: &Store, members: &Members, local: &LocalTasks) -> Option<Endpoint> {
-    let task = store.task(id)?;
-    let node = task.node?;
-    let container = if node == members.me() { local.worker.current_container(id) } else { None };
-    let (liveness, status) = (liveness_of(node, members), store.status_of(task));
-    Some(Endpoint {
-        task: id,
-        node,
-        node_addr: members.address(node)?,
-        routable: peer_routing::is_routable(task, status, liveness),
-        liveness,
-        local_ip: container.and_then(|c| c.address),
-        node_ports: match status {
-            _ if node == members.me() => local.node_ports.ports_of(id, targets),
-            Some(status) => status.node_ports().to_vec(),
-            None => Vec::new(),
-        },
-    })
-}
-
-/// Returns a node's liveness for routing. Unlike [`Members::liveness`], it treats a member as
-/// suspect if only other nodes can reach it, because connections from this node would fail.
-fn liveness_of(node: NodeId, members: &Members) -> Liveness {
+fn node_liveness(node: NodeId, members: &Members) -> Liveness {
     if node == members.me() {
         return Liveness::Alive;
     }
-    let member = members.detector.member(node).filter(|_| !members.is_removed(node));
-    let liveness = member.map_or(Liveness::Down, |m| m.liveness);
-    if members.detector.is_unresponsive(node) { liveness.max(Liveness::Suspect) } else { liveness }
+    members.detector.member(node).filter(|_| !members.is_removed(node)).map_or(Liveness::Down, |m| m.liveness)
+}
+
+/// Returns a node's liveness for routing. A member counts as suspect if only other nodes can reach
+/// its agent, or if the tunnel to it is broken, because connections from this node would fail.
+fn liveness_of(node: NodeId, members: &Members, unreachable: &BTreeSet<NodeId>) -> Liveness {
+    let liveness = node_liveness(node, members);
+    let is_cut_off = node != members.me() && (members.detector.is_unresponsive(node) || unreachable.contains(&node));
+    if is_cut_off { liveness.max(Liveness::Suspect) } else { liveness }
 }

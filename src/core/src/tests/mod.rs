@@ -16,6 +16,7 @@ use peer_model::engine::EngineInfo;
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
 use peer_model::ids::{ClusterId, ObjectId, ServiceId};
 use peer_model::injected_bugs::Bug;
+use peer_model::network::{NetworkSettings, NetworkSupport, NodeNetwork};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::record::{RevisionId, Term};
@@ -82,11 +83,16 @@ impl SingleNode {
             addr: "10.0.0.1:7373".parse().unwrap(),
             agent_version: "0".into(),
             timing: Timing::default(),
-            node_ports_enabled: true,
+            network: NetworkSupport::Available(NodeNetwork {
+                public_key: [1; 32],
+                accepts_ingress: true,
+                routes: Vec::new(),
+            }),
             durable: BTreeMap::new(),
             first_boot: Some(FirstBoot {
                 members: None,
                 join_secret: "secret".into(),
+                network_settings: NetworkSettings::default(),
                 availability: Availability::Active,
                 labels: BTreeMap::new(),
             }),

@@ -236,7 +236,13 @@ mod tests {
 
     fn network(name: &str, aliases: &[&str]) -> ResolvedNetwork {
         let id = ObjectId::from_u128(9);
-        ResolvedNetwork { id, name: name.to_owned(), spec_json: Some("{}".to_owned()), aliases: strings(aliases) }
+        ResolvedNetwork {
+            id,
+            name: name.to_owned(),
+            spec_json: Some("{}".to_owned()),
+            aliases: strings(aliases),
+            overlay: None,
+        }
     }
 
     fn full_plan() -> ContainerPlan {

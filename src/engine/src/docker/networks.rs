@@ -264,7 +264,8 @@ mod tests {
 
     fn sent(spec: &str) -> Value {
         let id = ObjectId::from_u128(9);
-        let network = ResolvedNetwork { id, name: "st_front".into(), spec_json: None, aliases: Vec::new() };
+        let network =
+            ResolvedNetwork { id, name: "st_front".into(), spec_json: None, aliases: Vec::new(), overlay: None };
         serde_json::to_value(request(ClusterId::from_u128(7), &network, spec).unwrap()).unwrap()
     }
 

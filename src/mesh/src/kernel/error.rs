@@ -1,7 +1,7 @@
 //! Errors of the kernel data plane.
 
+use peer_linux::tool::ToolError;
 use std::io;
-use std::time::Duration;
 
 /// The reason why this host cannot use the kernel data plane.
 #[derive(Debug, thiserror::Error)]
@@ -36,31 +36,6 @@ pub enum AcquireError {
     /// The Docker Engine would drop the forwarded traffic.
     #[error("the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic")]
     DockerUsesNftables,
-}
-
-/// The reason why an `nft` or `iptables` command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ToolError {
-    /// The program with this name was not found.
-    #[error("{0} is not installed")]
-    NotInstalled(&'static str),
-    /// The program could not be run.
-    #[error(transparent)]
-    Io(io::Error),
-    /// The program exited with an error.
-    #[error("{}", stderr.as_deref().unwrap_or("the command failed without an error message"))]
-    Failed {
-        /// The start of the first line of its error output.
-        stderr: Option<String>,
-    },
-    /// The program was killed because it took too long.
-    #[error("{tool} did not finish within {} s", timeout.as_secs())]
-    TimedOut {
-        /// The program's name.
-        tool: &'static str,
-        /// The time limit.
-        timeout: Duration,
-    },
 }
 
 /// The reason why the kernel's state could not be synchronized with the route table.

@@ -3,22 +3,17 @@
 //!
 //! Only one agent per network namespace may own the rules. Every command has a timeout.
 
-use super::conntrack::EntryFilter;
-use super::error::{AcquireError, ToolError};
+use super::error::AcquireError;
 use super::listing::Listing;
-use super::netlink::Netlink;
-use super::rules::{MARK, RuleConfig, Rules, TABLE};
-use super::{KernelAccess, conntrack, rules};
+use super::rules::{RuleConfig, Rules, TABLE};
+use super::{KernelAccess, rules};
+use peer_linux::conntrack::{self, EntryFilter, MARK};
+use peer_linux::netlink::Netlink;
+use peer_linux::tool::{ToolError, run};
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
-use std::process::{Output, Stdio};
-use std::time::Duration;
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
-use tokio::time::timeout;
 
-const TOOL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Name of the abstract Unix socket that serves as the lock. It is scoped to the network namespace,
 /// and the kernel releases it when the process exits for any reason.
 const LOCK_NAME: &[u8] = b"peer-mesh-kernel";
@@ -122,35 +117,4 @@ pub fn enable_ip_forwarding() -> io::Result<()> {
 async fn nft(extra_args: &[&str], text: &str) -> Result<String, ToolError> {
     let args: Vec<&str> = extra_args.iter().copied().chain(["-f", "-"]).collect();
     run("nft", &args, text).await
-}
-
-/// Runs `tool` with `input` on stdin. Returns its stdout.
-async fn run(tool: &'static str, args: &[&str], input: &str) -> Result<String, ToolError> {
-    let mut command = Command::new(tool);
-    command.args(args).kill_on_drop(true).env("PATH", search_path());
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let running = async {
-        let mut child = command.spawn()?;
-        if let Some(mut stdin) = child.stdin.take() {
-            // The write fails if the tool exits early. Its stderr then contains the reason.
-            let _ = stdin.write_all(input.as_bytes()).await;
-        }
-        child.wait_with_output().await
-    };
-    match timeout(TOOL_TIMEOUT, running).await {
-        Ok(Ok(Output { status, stdout, .. })) if status.success() => Ok(String::from_utf8_lossy(&stdout).into_owned()),
-        Ok(Ok(output)) => {
-            let text = String::from_utf8_lossy(&output.stderr);
-            let first_line = text.lines().find(|line| !line.trim().is_empty());
-            Err(ToolError::Failed { stderr: first_line.map(|line| line.chars().take(300).collect()) })
-        }
-        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Err(ToolError::NotInstalled(tool)),
-        Ok(Err(error)) => Err(ToolError::Io(error)),
-        Err(_) => Err(ToolError::TimedOut { tool, timeout: TOOL_TIMEOUT }),
-    }
-}
-
-/// Returns `PATH` plus the `sbin` directories, which some unit files and shells omit.
-fn search_path() -> String {
-    format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
 }

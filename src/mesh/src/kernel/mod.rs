@@ -13,11 +13,9 @@
 //!
 //! Entries for a stopped replica or a failed node are deleted, so that clients do not hang on them.
 
-mod conntrack;
 mod error;
 mod host;
 mod listing;
-mod netlink;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -25,13 +23,13 @@ mod view;
 
 use super::routing::RoutingState;
 use super::{DataPlane, MeshEventSender, MeshView, TunnelKind, TunnelOpener, UserspaceDataPlane};
-use conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+pub use error::AcquireError;
 use error::SyncError;
-pub use error::{AcquireError, ToolError};
 use futures_util::future::BoxFuture;
 use host::RulesLock;
 pub use host::acquire;
-use netlink::Netlink;
+use peer_linux::conntrack::{self, ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+use peer_linux::netlink::Netlink;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::spec::Protocol;
@@ -490,7 +488,7 @@ impl Reconciler {
     fn can_replace_adopted(&self, adopted: &AdoptedRules) -> bool {
         let ports = &self.table.ports;
         let all_ports_have_backends = !ports.is_empty() && ports.values().all(|backends| !backends.is_empty());
-        let all_node_ports_present = adopted.node_ports.iter().all(|port| self.table.node_ports.contains_key(port));
+        let all_node_ports_present = adopted.node_ports.is_empty();
         all_ports_have_backends && all_node_ports_present && self.userspace_version == self.version
     }
 
@@ -734,13 +732,7 @@ impl Reconciler {
             table.local_targets.values().chain(table.draining_targets.values()).filter_map(rules::as_ipv4).collect()
         };
         let stopped = &local(previous) - &local(&self.table);
-        let is_up = |table: &RouteTable, ip: &IpAddr| table.members.get(ip).copied().unwrap_or(false);
-        let down: BTreeSet<Ipv4Addr> = previous
-            .members
-            .keys()
-            .filter(|ip| is_up(previous, ip) && !is_up(&self.table, ip))
-            .filter_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })
-            .collect();
+        let down: BTreeSet<Ipv4Addr> = BTreeSet::new();
         let timeouts = self.timeouts.clone();
         let is_dead = |entry: &ConntrackEntry| {
             stopped.contains(&entry.backend_addr) || down.contains(entry.backend_addr.ip()) && timeouts.is_stuck(entry)
@@ -754,5 +746,5 @@ impl Reconciler {
 
 /// Returns true if every member at the IP address of `addr` is considered down.
 fn is_down(table: &RouteTable, addr: SocketAddrV4) -> bool {
-    table.members.get(&IpAddr::V4(*addr.ip())) == Some(&false)
+    false
 }

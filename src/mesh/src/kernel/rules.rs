@@ -4,6 +4,7 @@
 //! ports. It covers IPv4 only. IPv6 connections match no rule and reach the userspace listener on
 //! the same port.
 
+pub use peer_linux::conntrack::{MARK, Target};
 use peer_model::spec::{PortOptions, Protocol};
 use peer_routing::{Backend, BackendAddress, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,12 +13,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 /// Name of the mesh's nftables table.
 pub const TABLE: &str = "peer";
-/// The conntrack mark bit that is set on every connection that the rules forward.
-pub const MARK: u32 = 0x1000_0000;
-
-/// A DNAT destination. Includes the protocol, because one port number can belong to different
-/// replicas for TCP and UDP.
-pub type Target = (Protocol, SocketAddrV4);
 
 /// Node-wide settings for the rules, independent of the route table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,8 +65,8 @@ pub fn dnat_targets(port: Port, backends: &[Backend], allow_plaintext: bool) -> 
 pub fn dnat_target(backend: &Backend, allow_plaintext: bool) -> Option<SocketAddrV4> {
     match &backend.address {
         BackendAddress::Local(IpAddr::V4(ip)) => Some(SocketAddrV4::new(*ip, backend.target)),
-        BackendAddress::Remote { agent: SocketAddr::V4(agent), node_port: Some(node_port) } if allow_plaintext => {
-            Some(SocketAddrV4::new(*agent.ip(), *node_port))
+        BackendAddress::Remote { ingress_ip: Some(ip), .. } if allow_plaintext => {
+            Some(SocketAddrV4::new(*ip, backend.target))
         }
         BackendAddress::Local(_) | BackendAddress::Remote { .. } => None,
     }
@@ -102,12 +97,8 @@ impl Rules {
             let count = targets.len().max(1);
             targets.rotate_left(offset % count);
         }
-        let node_ports = table.node_ports.iter().filter(|_| config.allow_plaintext);
-        let node_ports = node_ports.filter_map(|(port, addr)| Some((*port, as_ipv4(addr)?))).collect();
-        let members = table.members.keys().filter_map(|ip| match ip {
-            IpAddr::V4(ip) => Some(*ip),
-            IpAddr::V6(_) => None,
-        });
+        let node_ports = BTreeMap::new();
+        let members = std::iter::empty::<Ipv4Addr>();
         let subnets = table
             .local_targets
             .values()

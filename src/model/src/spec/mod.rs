@@ -24,7 +24,7 @@ pub use edit::{is_unnamed, with_image, with_name, with_replaced_file_refs, with_
 pub use parse::{SpecError, parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
-pub use references::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, target_path};
+pub use references::{HOST_NETWORK, target_path};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};
@@ -51,6 +51,17 @@ pub struct ServiceSpec {
     /// Published ports as the operator specified them. A published port of 0 means any free port.
     /// [`crate::service::Service::ports`] has the assigned numbers.
     pub ports: Vec<PublishedPort>,
+    /// What the service's name resolves to.
+    pub endpoint_mode: EndpointMode,
+}
+
+/// How clients on a service's networks find its tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EndpointMode {
+    /// The service's name resolves to a virtual IP, which is balanced over the ready tasks.
+    Vip,
+    /// The service's name resolves to the addresses of the ready tasks (DNS round robin).
+    DnsRr,
 }
 
 /// How many tasks a service runs, and whether they run to completion.

@@ -12,8 +12,8 @@ use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
 use super::references::parse_network_refs;
 use super::{
-    DEFAULT_REPLICAS, FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol, PublishMode,
-    PublishedPort, Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
+    DEFAULT_REPLICAS, EndpointMode, FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol,
+    PublishMode, PublishedPort, Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_REPLICAS, MAX_SPEC_BYTES};
@@ -69,6 +69,7 @@ pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<Warning>), Sp
 
 fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<ServiceSpec, SpecError> {
     root.field("Networks")?.reject_if_set("networks outside of TaskTemplate are")?;
+    let (endpoint_mode, ports) = parse_endpoint(&root.field("EndpointSpec")?)?;
     let mut spec = ServiceSpec {
         name: parse_name(&root.field("Name")?)?,
         labels: root.field("Labels")?.text_map()?,
@@ -76,7 +77,8 @@ fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<S
         task: parse_task(&root.field("TaskTemplate")?, warnings)?,
         update: parse_update_config(&root.field("UpdateConfig")?)?,
         rollback: parse_rollback_config(&root.field("RollbackConfig")?, warnings)?,
-        ports: parse_endpoint(&root.field("EndpointSpec")?, warnings)?,
+        ports,
+        endpoint_mode,
     };
     spec.task.container.hardware = HardwareAccess::from_labels(&spec.labels)?;
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
@@ -201,7 +203,7 @@ fn parse_task(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<Tas
         runtime.reject_if_set("runtimes other than \"container\" are")?;
     }
     let mut container = parse_container(&field.field("ContainerSpec")?, warnings)?;
-    match parse_network_refs(&field.field("Networks")?, warnings)? {
+    match parse_network_refs(&field.field("Networks")?)? {
         Some(networks) => container.networks = networks,
         None => container.host_network = true,
     }
@@ -327,13 +329,7 @@ fn parse_rollback_config(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) ->
     Ok(config)
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum EndpointMode {
-    Vip,
-    DnsRr,
-}
-
-fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<Vec<PublishedPort>, SpecError> {
+fn parse_endpoint(field: &JsonCursor<'_>) -> Result<(EndpointMode, Vec<PublishedPort>), SpecError> {
     let mode_field = field.field("Mode")?;
     let mode = mode_field.keyword(&[("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::DnsRr)])?;
     let mut taken = BTreeSet::new();
@@ -351,13 +347,7 @@ fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result
         }
         out.push(port);
     }
-    if mode == EndpointMode::DnsRr {
-        warnings.push(mode_field.warning(
-            WarningCode::NoEffect,
-            "dnsrr has no effect: a service name always resolves to the addresses of its tasks on the same node",
-        ));
-    }
-    Ok(out)
+    Ok((mode, out))
 }
 
 fn published_port(field: &JsonCursor<'_>) -> Result<PublishedPort, SpecError> {

@@ -3,7 +3,6 @@
 use super::SpecError;
 use super::json_cursor::{JsonCursor, quoted};
 use crate::object::{FileRef, NetworkRef, ObjectKind};
-use peer_api_types::{Warning, WarningCode};
 use std::collections::BTreeSet;
 
 /// Directory for secrets with a relative target. As in Docker, configs use the root directory.
@@ -16,9 +15,6 @@ const MAX_FILES: usize = 200;
 const MAX_NETWORKS: usize = 50;
 /// Docker's name for the host network. It is also used as that network's id.
 pub const HOST_NETWORK: &str = "host";
-/// Warning for an operator who creates a network or attaches a service to one.
-pub const LOCAL_NETWORKS_WARNING: &str =
-    "names resolve only between containers on the same node: use a published port to reach other nodes";
 
 /// Parses the `Secrets` and `Configs` of a `ContainerSpec`. Each must have a different target path.
 pub(super) fn parse_file_refs(container: &JsonCursor<'_>) -> Result<Vec<FileRef>, SpecError> {
@@ -105,10 +101,7 @@ pub fn target_path(kind: ObjectKind, text: &str) -> String {
 
 /// Parses `TaskTemplate.Networks`. Returns `None` for the host network, which cannot be combined
 /// with other networks.
-pub(super) fn parse_network_refs(
-    field: &JsonCursor<'_>,
-    warnings: &mut Vec<Warning>,
-) -> Result<Option<Vec<NetworkRef>>, SpecError> {
+pub(super) fn parse_network_refs(field: &JsonCursor<'_>) -> Result<Option<Vec<NetworkRef>>, SpecError> {
     let mut networks: Vec<NetworkRef> = Vec::new();
     let items = field.items()?;
     let mut on_host = false;
@@ -137,9 +130,6 @@ pub(super) fn parse_network_refs(
                 quoted(&other.target)
             ))),
         };
-    }
-    if !networks.is_empty() {
-        warnings.push(field.warning(WarningCode::NetworksAreLocal, LOCAL_NETWORKS_WARNING));
     }
     Ok(Some(networks))
 }

@@ -8,7 +8,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Format byte, the first byte of every encoded value.
 const FORMAT_BINCODE2: u8 = 0xb2;
 /// Version of the encoded types. Increase it when older nodes could misread the new encoding.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 /// Initial buffer size. Most encoded values fit in it.
 const INITIAL_BUFFER_BYTES: usize = 192;
 

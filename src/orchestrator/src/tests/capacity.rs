@@ -147,7 +147,7 @@ fn prepared_successor_takes_over_when_task_fails_again() {
 fn permanently_ended_task_holds_no_reservation() {
     let mut harness = Harness::with_spec(1, two_cpu_spec("once", 2));
     harness.behavior = |_| Behavior::Completes;
-    harness.run_until("both have ended", |s| s.status.values().filter(|s| s.will_not_restart()).count() == 2);
+    harness.run_until("both have ended", |s| s.status.values().filter(|s| s.will_not_restart).count() == 2);
     harness.behavior = |_| Behavior::Serves;
     harness.deploy_spec(two_cpu_spec("once", 4));
     harness.run_until("two more serve", |s| s.serving().len() == 2);

@@ -136,7 +136,7 @@ fn rollout_completes_when_task_ends_after_monitor_period() {
     harness.run_ticks(40);
     let first = harness.serving().iter().find(|t| t.revision == new).unwrap().id;
     harness.fail_task(first);
-    harness.status.get_mut(&first).unwrap().detail = StatusDetail::WillNotRestart;
+    harness.status.get_mut(&first).unwrap().will_not_restart = true;
     harness.run_until("the rollout ends", |s| s.rollout_state() != Some(RolloutState::Updating));
     assert_eq!(harness.rollout_state(), Some(RolloutState::Completed));
 }

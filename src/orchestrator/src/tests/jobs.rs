@@ -94,7 +94,7 @@ fn only_unfinished_slots_move_from_lost_or_drained_node() {
     harness.run_until("all tasks run", |s| s.serving().len() == 6);
     let finished = harness.serving().iter().find(|t| t.node == Some(id(1))).map(|t| t.id).unwrap();
     let status = harness.status.get_mut(&finished).unwrap();
-    (status.phase, status.detail) = (TaskPhase::Complete, StatusDetail::WillNotRestart);
+    (status.phase, status.will_not_restart) = (TaskPhase::Complete, true);
     harness.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Down;
     harness.nodes.get_mut(&id(2)).unwrap().spec.availability = Availability::Drain;
     harness.run_until("the unfinished slots run on the third node", |s| {
@@ -120,7 +120,7 @@ fn rerun_stops_when_lost_node_reports_completion() {
     // The task completed on the lost node before that node received the shutdown.
     harness.nodes.get_mut(&node).unwrap().liveness = Liveness::Alive;
     let status = harness.status.get_mut(&first).unwrap();
-    (status.phase, status.detail) = (TaskPhase::Complete, StatusDetail::WillNotRestart);
+    (status.phase, status.will_not_restart) = (TaskPhase::Complete, true);
     harness.run_ticks(20);
     assert_eq!((harness.active_count(), harness.completed_slots().len()), (0, 1), "{:#?}", harness.tasks);
     harness.change_leader();

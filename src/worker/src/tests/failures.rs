@@ -277,7 +277,7 @@ fn reboots_do_not_count_toward_max_attempts() {
         harness.engine.exit(&harness.container_name(1, attempt), 1, harness.mono);
         harness.run(secs(20));
     }
-    assert!(harness.status(1).will_not_restart(), "two restarts after real failures exhaust the limit");
+    assert!(harness.status(1).will_not_restart, "two restarts after real failures exhaust the limit");
 }
 
 #[test]

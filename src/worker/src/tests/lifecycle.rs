@@ -232,7 +232,7 @@ fn crash_starts_new_attempt_in_new_container() {
     harness.run(Duration::from_millis(100));
     let status = harness.status(1);
     assert_eq!((status.phase, status.error.as_str(), status.exit_code), (Failed, "task: non-zero exit (3)", Some(3)));
-    assert!(!status.will_not_restart());
+    assert!(!status.will_not_restart);
     let retry = status.retry_at.unwrap();
     assert_eq!(retry.since(status.since), secs(5));
     assert!(harness.engine.containers.contains_key(&harness.container_name(1, 0)), "kept for its logs");
@@ -264,7 +264,7 @@ fn clean_exit_restarts_only_with_condition_any() {
     harness.engine.exit(&harness.container_name(1, 0), 0, harness.mono);
     harness.run(secs(100));
     assert_eq!(
-        (harness.phase(1), harness.status(1).will_not_restart(), harness.status(1).retry_at),
+        (harness.phase(1), harness.status(1).will_not_restart, harness.status(1).retry_at),
         (Complete, true, None)
     );
 }
@@ -277,7 +277,7 @@ fn immediate_clean_exit_of_first_attempt_is_complete() {
     harness.engine.behaviour.exit_code = Some(0);
     harness.assign(assignment(1, DesiredState::Running, job));
     harness.run(secs(10));
-    assert_eq!((harness.phase(1), harness.status(1).will_not_restart()), (Complete, true));
+    assert_eq!((harness.phase(1), harness.status(1).will_not_restart), (Complete, true));
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn task_stays_failed_after_max_attempts() {
     harness.assign(assignment(1, DesiredState::Running, flaky));
     harness.run(secs(600));
     let status = harness.status(1);
-    assert_eq!((status.attempt, status.phase, status.will_not_restart()), (2, Failed, true));
+    assert_eq!((status.attempt, status.phase, status.will_not_restart), (2, Failed, true));
     assert_eq!(harness.worker.deadline(), None);
     assert!(harness.engine.containers.contains_key(&harness.container_name(1, 2)), "kept for its logs");
     // The task stays failed after an agent restart.

@@ -47,6 +47,7 @@ pub(super) fn spec() -> ServiceSpec {
         update: UpdateConfig::default(),
         rollback: UpdateConfig::default(),
         ports: Vec::new(),
+        endpoint_mode: peer_model::spec::EndpointMode::Vip,
     }
 }
 
@@ -75,6 +76,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
             replaces: None,
             in_rollout: false,
             message: String::new(),
+            addresses: Default::default(),
         },
         service_name: spec.name.clone(),
         ingress: spec.ports.iter().any(|p| p.mode == PublishMode::Ingress),

@@ -1,14 +1,19 @@
 //! Access to the kernel's connection tracking (conntrack) table.
 //!
-//! The mesh's nftables rules set [`MARK`] on every connection that they forward. This module lists
-//! and deletes the entries with that mark.
+//! The rules of the mesh and of the router set [`MARK`] on every connection that they forward. This
+//! module lists and deletes the entries with that mark.
 
 use super::netlink::{Attributes, Netlink, be16, be32, put_attribute};
-use super::rules::{MARK, Target};
-use crate::routing::DRAIN_IDLE_TIME;
+use peer_model::limits::DRAIN_IDLE_TIME;
 use peer_model::spec::Protocol;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
+
+/// The bit of the conntrack mark that identifies a connection as forwarded by peer's rules.
+pub const MARK: u32 = 0x1000_0000;
+
+/// A protocol and the address of a backend.
+pub type Target = (Protocol, SocketAddrV4);
 
 const AF_INET: u8 = 2;
 const CT_GET: u16 = 1 << 8 | 1;
@@ -37,10 +42,10 @@ const SEEN_REPLY: u32 = 1 << 1;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// A conntrack entry for a connection that the mesh's rules forwarded.
+/// A conntrack entry for a connection that has the [`MARK`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConntrackEntry {
-    /// The address after DNAT: a local replica, or a replica's node port on another node.
+    /// The address after DNAT: a container's address, or a replica's ingress address.
     pub backend_addr: SocketAddrV4,
     /// The protocol state of the connection.
     pub state: ConnectionState,
@@ -94,7 +99,7 @@ impl ConntrackEntry {
 /// table are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryFilter {
-    /// All of the mesh's entries.
+    /// All marked entries.
     All,
     /// Entries without a packet in the reply direction.
     Unreplied,
@@ -102,7 +107,7 @@ pub enum EntryFilter {
     BackendIp(Ipv4Addr),
 }
 
-/// Lists the mesh's conntrack entries that match `selector`.
+/// Lists the marked conntrack entries that match `selector`.
 pub fn list(netlink: &mut Netlink, selector: EntryFilter) -> io::Result<Vec<ConntrackEntry>> {
     let mut filter = Vec::new();
     put_attribute(&mut filter, CTA_MARK, &MARK.to_be_bytes());

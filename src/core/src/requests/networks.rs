@@ -1,0 +1,42 @@
+//! Validation of new networks and of the cluster's network settings.
+
+use super::write::ValidatedWrite;
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::{RequestError, Warning, WarningCode};
+use peer_model::network::{NetworkSettings, NetworkSpec, NetworkSupport};
+use peer_model::object::Object;
+use peer_model::record::{Key, Value};
+use peer_network::allocator::{SubnetError, SubnetPlan};
+
+/// Checks that the leader can give a new network its subnet. Returns a warning if some nodes will
+/// not be connected to the network.
+pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {
+    let spec = NetworkSpec::parse(&network.spec_json).map_err(SubnetError::from)?;
+    SubnetPlan::new(&cluster.allocator_input()).choose(network.id, &spec)?;
+    Ok(local_networks_warning(cluster).into_iter().collect())
+}
+
+fn local_networks_warning(cluster: &ClusterState) -> Option<Warning> {
+    let members = cluster.store.nodes().into_iter().filter(|node| !cluster.members.is_removed(*node));
+    let mut unavailable = members.filter_map(|node| cluster.store.description(node)).filter_map(|d| match &d.network {
+        NetworkSupport::Unavailable(reason) => Some((&d.hostname, reason)),
+        NetworkSupport::Available(_) => None,
+    });
+    let (hostname, reason) = unavailable.next()?;
+    let others = match unavailable.count() {
+        0 => String::new(),
+        1 => " and 1 other node".to_owned(),
+        count => format!(" and {count} other nodes"),
+    };
+    let message = format!(
+        "the cluster network is unavailable on {hostname}{others} ({reason}): containers there reach only containers on the same node"
+    );
+    Some(Warning::new(WarningCode::NetworksAreLocal, message))
+}
+
+/// Validates new network settings. Existing networks keep their subnets.
+pub fn set_settings(settings: NetworkSettings, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    settings.validate().map_err(SubnetError::from)?;
+    let changes = vec![(Key::NetworkSettings, Some(Value::NetworkSettings(settings)))];
+    Ok(ValidatedWrite::new(cluster.id, Key::NetworkSettings, changes))
+}

@@ -1,0 +1,228 @@
+//! Incremental maintenance of the network table. Only services and nodes whose inputs have changed
+//! are recomputed.
+
+use super::liveness_of;
+use crate::cluster::references::Resolver;
+use crate::cluster::{ClusterState, StoreExt};
+use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::network::{Subnet, overlaps};
+use peer_model::record::{Key, RevisionId};
+use peer_model::spec::ServiceSpec;
+use peer_model::spec::template::{self, TemplateContext};
+use peer_model::task::Task;
+use peer_network::builder::{ServiceInput, TableBuilder, TaskInput};
+use peer_network::table::{DnsClient, Peer, Transport};
+use peer_network::{Change, NetworkTable};
+use peer_store::Store;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The length of the id prefix that the engine uses as a container's default hostname.
+const SHORT_ID_LEN: usize = 12;
+
+/// The network table of a node that takes part in the cluster network, and its inputs.
+pub struct NetworkRoutes {
+    me: NodeId,
+    builder: TableBuilder,
+    /// The tasks that have addresses and have not finished.
+    tasks: BTreeSet<(ServiceId, TaskId)>,
+    /// The networks of those tasks that are on this node.
+    local_tasks: BTreeMap<TaskId, Vec<ObjectId>>,
+    /// The networks on which each service had names or addresses when it was last computed.
+    service_networks: BTreeMap<ServiceId, BTreeSet<ObjectId>>,
+    dirty_services: BTreeSet<ServiceId>,
+    dirty_nodes: BTreeSet<NodeId>,
+    /// True if the settings, or the networks that this node uses, may have changed.
+    networks_dirty: bool,
+}
+
+impl NetworkRoutes {
+    /// Creates an empty table for the local node.
+    pub fn new(me: NodeId, ingress: ObjectId) -> Self {
+        Self {
+            me,
+            builder: TableBuilder::new(me, ingress),
+            tasks: BTreeSet::new(),
+            local_tasks: BTreeMap::new(),
+            service_networks: BTreeMap::new(),
+            dirty_services: BTreeSet::new(),
+            dirty_nodes: BTreeSet::new(),
+            networks_dirty: true,
+        }
+    }
+
+    /// Returns the current table.
+    pub fn table(&self) -> &NetworkTable {
+        self.builder.table()
+    }
+
+    /// Records that a task's record or status was changed or deleted. `old_service` is the service
+    /// that the task belonged to before.
+    pub fn task_changed(&mut self, id: TaskId, old_service: Option<ServiceId>, store: &Store) {
+        self.dirty_services.extend(old_service.filter(|service| self.tasks.remove(&(*service, id))));
+        let task = store.task(id).filter(|task| !task.addresses.is_empty() && !task.is_finished(store.status_of(task)));
+        if let Some(task) = task {
+            self.tasks.insert((task.service, id));
+            self.dirty_services.insert(task.service);
+        }
+        self.networks_dirty |= match task.filter(|task| task.node == Some(self.me)) {
+            Some(task) => {
+                let networks: Vec<ObjectId> = task.addresses.keys().copied().collect();
+                self.local_tasks.insert(id, networks.clone()) != Some(networks)
+            }
+            None => self.local_tasks.remove(&id).is_some(),
+        };
+    }
+
+    /// Marks a service for recomputation.
+    pub fn service_changed(&mut self, service: ServiceId) {
+        self.dirty_services.insert(service);
+    }
+
+    /// Marks a node's peer entry, blocks and standalone containers for recomputation.
+    pub fn node_changed(&mut self, node: NodeId) {
+        self.dirty_nodes.insert(node);
+        self.networks_dirty |= node == self.me;
+    }
+
+    /// Records that a subnet or the cluster's settings have changed.
+    pub fn networks_changed(&mut self) {
+        self.networks_dirty = true;
+    }
+
+    /// Recomputes the outdated entries and returns the changes of the table.
+    pub fn update(&mut self, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> Vec<Change> {
+        if std::mem::take(&mut self.networks_dirty) {
+            self.update_networks(cluster);
+        }
+        for node in std::mem::take(&mut self.dirty_nodes) {
+            let is_member = !cluster.members.is_removed(node);
+            let (blocks, attachments) = (cluster.store.node_blocks(node), cluster.store.attachments(node));
+            self.builder.update_node(node, blocks.filter(|_| is_member), attachments.filter(|_| is_member));
+            self.builder.set_peer(node, self.peer(node, cluster).filter(|_| is_member && node != self.me));
+        }
+        for service in std::mem::take(&mut self.dirty_services) {
+            self.update_service(service, cluster, unreachable);
+        }
+        self.builder.take_changes()
+    }
+
+    fn update_networks(&mut self, cluster: &ClusterState) {
+        let store = &cluster.store;
+        // A joining node must not assume the default transport before it has the settings.
+        let has_settings = store.get(&Key::Cluster).is_some();
+        let transport = if store.network_settings().encrypted { Transport::WireGuard } else { Transport::Vxlan };
+        self.builder.set_transport(has_settings.then_some(transport));
+
+        let ingress_id = ObjectId::ingress(cluster.id);
+        let attached = store.attachments(self.me).into_iter().flat_map(|attachments| &attachments.networks);
+        let used: BTreeSet<ObjectId> = self.local_tasks.values().flatten().chain(attached).copied().collect();
+        let mut subnets: Vec<&Subnet> =
+            used.iter().filter(|id| **id != ingress_id).filter_map(|id| store.subnet(*id)).collect();
+        // Until the leader repairs overlapping subnets, only the older network is connected.
+        subnets.sort_by_key(|subnet| (subnet.network_created, subnet.network));
+        let mut networks: BTreeMap<ObjectId, Subnet> = BTreeMap::new();
+        for subnet in subnets {
+            if !networks.values().any(|other| overlaps(other.prefix, subnet.prefix)) {
+                networks.insert(subnet.network, subnet.clone());
+            }
+        }
+        let is_free = |prefix| !networks.values().any(|subnet| overlaps(subnet.prefix, prefix));
+        let ingress = cluster.ingress_of(self.me).filter(|ingress| is_free(ingress.subnet));
+
+        let changed = self.builder.set_networks(ingress, &networks);
+        if !changed.is_empty() {
+            let affected = self.service_networks.iter().filter(|(_, networks)| !networks.is_disjoint(&changed));
+            self.dirty_services.extend(affected.map(|(service, _)| *service));
+            self.dirty_nodes.extend(store.nodes());
+        }
+    }
+
+    fn peer(&self, node: NodeId, cluster: &ClusterState) -> Option<Peer> {
+        let description = cluster.store.description(node)?;
+        Some(Peer {
+            endpoint: cluster.members.address(node).unwrap_or(description.addr),
+            public_key: description.network.available()?.public_key,
+            router: self.table().ingress.and(cluster.ingress_of(node)).map(|ingress| ingress.router),
+            is_down: !cluster.members.is_present(node),
+        })
+    }
+
+    fn update_service(&mut self, id: ServiceId, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) {
+        let store = &cluster.store;
+        let all = (id, TaskId::from_u128(0))..=(id, TaskId::from_u128(u128::MAX));
+        let tasks: Vec<&Task> = self.tasks.range(all).filter_map(|(_, task)| store.task(*task)).collect();
+
+        // The names of an old revision resolve until its last task has been replaced.
+        let mut names: BTreeMap<ObjectId, Vec<&str>> = BTreeMap::new();
+        if let Some(service) = store.service(id) {
+            let live = tasks.iter().filter(|task| task.desired.is_live()).map(|task| task.revision);
+            let revisions: BTreeSet<RevisionId> = live.chain([store.effective_revision(service)]).collect();
+            let specs = revisions.into_iter().filter_map(|revision| cluster.specs.get(revision));
+            for reference in specs.flat_map(|spec| &spec.task.container.networks) {
+                let network = Resolver::new(cluster.id, store).network_id(reference);
+                let names = names.entry(network).or_insert_with(|| vec![&service.name]);
+                names.extend(reference.aliases.iter().map(String::as_str));
+            }
+        }
+        let addressed = tasks.iter().flat_map(|task| task.addresses.keys());
+        let networks: BTreeSet<ObjectId> = names.keys().chain(addressed).copied().collect();
+        let tasks = tasks.into_iter().filter_map(|task| self.task_input(task, cluster, unreachable)).collect();
+        let virtual_ips = store.virtual_ips(id).map(|record| &record.addresses);
+        self.builder.update_service(id, &ServiceInput { names, virtual_ips, tasks });
+        if networks.is_empty() {
+            self.service_networks.remove(&id);
+        } else {
+            self.service_networks.insert(id, networks);
+        }
+    }
+
+    fn task_input<'a>(
+        &self,
+        task: &'a Task,
+        cluster: &ClusterState,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> Option<TaskInput<'a>> {
+        let (node, spec, status) = (task.node?, cluster.specs.get(task.revision), cluster.store.status_of(task));
+        let liveness = liveness_of(node, &cluster.members, unreachable);
+        let is_routable = peer_routing::is_routable(task, status, liveness);
+        let dns = DnsClient { networks: Vec::new(), forwards: false };
+        let mut input = TaskInput { task, node, name: String::new(), hostname: None, is_routable, liveness, dns };
+        // Names are needed only on the networks that this node uses.
+        if !task.addresses.keys().any(|network| self.table().networks.contains_key(network)) {
+            return Some(input);
+        }
+        let service_name = cluster.store.service(task.service).map(|s| &s.name).or(spec.map(|spec| &spec.name));
+        input.name = task.name(service_name.map_or("", String::as_str));
+        let short_id = || Some(status?.container_id.as_deref()?.get(..SHORT_ID_LEN)?.to_owned());
+        input.hostname = spec.and_then(|spec| hostname(task, node, spec, &cluster.store)).or_else(short_id);
+        if let Some(spec) = spec.filter(|_| node == self.me) {
+            let networks = Resolver::new(cluster.id, &cluster.store).network_ids(spec);
+            let is_external = |id: &ObjectId| self.table().networks.get(id).is_some_and(|subnet| !subnet.internal);
+            let forwards = spec.task.container.dns.servers.is_empty() && networks.iter().any(is_external);
+            input.dns = DnsClient { networks, forwards };
+        }
+        Some(input)
+    }
+}
+
+/// Returns the hostname that a task's spec sets, with its templates expanded.
+fn hostname(task: &Task, node: NodeId, spec: &ServiceSpec, store: &Store) -> Option<String> {
+    let text = spec.task.container.hostname.as_ref()?;
+    if !text.contains("{{") {
+        return Some(text.clone());
+    }
+    let description = store.description(node)?;
+    let context = TemplateContext {
+        service_id: task.service,
+        service_name: spec.name.clone(),
+        service_labels: spec.labels.clone(),
+        node_id: node,
+        node_hostname: description.hostname.clone(),
+        node_os: description.os.clone(),
+        node_arch: description.arch.clone(),
+        task_id: task.id,
+        task_name: task.name(&spec.name),
+        slot: task.slot,
+    };
+    template::expand(text, &context).ok()
+}

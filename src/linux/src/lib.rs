@@ -1,0 +1,15 @@
+//! The Linux networking facilities that the routing mesh and the cluster network share.
+//!
+//! - [`namespace`] creates network namespaces and runs code inside them.
+//! - [`conntrack`] reads the kernel's connection tracking table through [`netlink`].
+//! - [`tool`] runs `nft` and `iptables`.
+//!
+//! The crate is empty on other systems.
+
+#![cfg(target_os = "linux")]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+
+pub mod conntrack;
+pub mod namespace;
+pub mod netlink;
+pub mod tool;

@@ -1,0 +1,400 @@
+//! Records and settings of the cluster network.
+//!
+//! Operators create networks, which are [`Object`]s, and set the [`NetworkSettings`]. The leader
+//! allocates a [`Subnet`] to each network, [`VirtualIps`] to each service, [`NodeBlocks`] to each
+//! node and [`Task::addresses`] to each task. Each node reports its [`NetworkSupport`] and its
+//! [`Attachments`].
+//!
+//! The cluster network carries IPv4 only.
+//!
+//! [`Object`]: crate::object::Object
+//! [`Task::addresses`]: crate::task::Task::addresses
+
+use crate::ids::{ClusterId, NodeId, ObjectId, ServiceId};
+use crate::limits::MAX_ADDRESS_POOLS;
+use crate::object::ObjectKind;
+use crate::time::WallTime;
+use ipnet::IpNet;
+pub use ipnet::Ipv4Net;
+use peer_api_types::NetworkCreateRequest;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+/// Name of the built-in network that carries the traffic of published ports between nodes.
+pub const INGRESS_NETWORK: &str = "ingress";
+/// The interface in a node's own network namespace that leads to the ingress network.
+pub const INGRESS_INTERFACE: &str = "peer-ingress";
+/// Prefix of the names of the bridges that represent cluster networks on a node.
+pub const BRIDGE_PREFIX: &str = "pb-";
+/// The MTU of cluster networks. It leaves room for the tunnel's headers in a 1,500-byte packet.
+pub const NETWORK_MTU: u16 = 1_400;
+/// Valid prefix lengths of a subnet. A /29 has room for four tasks or virtual IPs.
+pub const SUBNET_PREFIX_LENGTHS: RangeInclusive<u8> = 8..=29;
+
+/// One address on each of some networks.
+pub type Addresses = BTreeMap<ObjectId, Ipv4Addr>;
+
+/// A WireGuard public key (Curve25519).
+pub type PublicKey = [u8; 32];
+
+impl ObjectId {
+    /// Returns the id of the ingress network. That network has a [`Subnet`] but no object record.
+    pub fn ingress(cluster: ClusterId) -> Self {
+        Self::from_name(cluster, ObjectKind::Network, INGRESS_NETWORK)
+    }
+}
+
+/// Returns the name of the Linux bridge that represents `network` on every node. It has 15
+/// characters, which is the limit for an interface name.
+pub fn bridge_name(network: ObjectId) -> String {
+    let id = network.to_string();
+    format!("{BRIDGE_PREFIX}{}", &id[id.len() - 12..])
+}
+
+/// Returns true if the two prefixes have an address in common.
+pub fn overlaps(a: Ipv4Net, b: Ipv4Net) -> bool {
+    a.contains(&b.network()) || b.contains(&a.network())
+}
+
+/// Cluster-wide network settings. Operators write them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkSettings {
+    /// The ranges from which subnets are allocated, in order of preference.
+    pub address_pools: Vec<Ipv4Net>,
+    /// The prefix length of an allocated subnet.
+    pub subnet_prefix_len: u8,
+    /// True if nodes are connected with WireGuard, and false for unencrypted VXLAN.
+    pub encrypted: bool,
+}
+
+impl Default for NetworkSettings {
+    /// The second pool is for machines that have a route to all of `10.0.0.0/8`.
+    fn default() -> Self {
+        let address_pools = vec![
+            Ipv4Net::new_assert(Ipv4Addr::new(10, 192, 0, 0), 10),
+            Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13),
+        ];
+        Self { address_pools, subnet_prefix_len: 20, encrypted: true }
+    }
+}
+
+impl NetworkSettings {
+    /// Checks that each pool is a usable prefix with room for a subnet.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first invalid setting, under its name in Docker's API.
+    pub fn validate(&self) -> Result<(), NetworkSpecError> {
+        let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
+        if !SUBNET_PREFIX_LENGTHS.contains(&self.subnet_prefix_len) {
+            let reason =
+                format!("expected a mask length from {shortest} to {longest}, found {}", self.subnet_prefix_len);
+            return Err(NetworkSpecError { field: "SubnetSize", reason });
+        }
+        let invalid = |reason| NetworkSpecError { field: "DefaultAddrPool", reason };
+        if !(1..=MAX_ADDRESS_POOLS).contains(&self.address_pools.len()) {
+            return Err(invalid(format!(
+                "expected 1 to {MAX_ADDRESS_POOLS} pools, found {}",
+                self.address_pools.len()
+            )));
+        }
+        for pool in &self.address_pools {
+            check_prefix(*pool).map_err(invalid)?;
+            if pool.prefix_len() >= self.subnet_prefix_len {
+                return Err(invalid(format!(
+                    "pool {pool} is too small for the ingress network and a /{} subnet: use a larger pool or a longer mask",
+                    self.subnet_prefix_len
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An invalid field in a network's spec or in the [`NetworkSettings`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{field}: {reason}")]
+pub struct NetworkSpecError {
+    /// The JSON path of the field.
+    pub field: &'static str,
+    /// What is wrong with it.
+    pub reason: String,
+}
+
+/// Rejects a prefix that containers cannot use.
+fn check_prefix(prefix: Ipv4Net) -> Result<(), String> {
+    let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
+    if !SUBNET_PREFIX_LENGTHS.contains(&prefix.prefix_len()) {
+        return Err(format!("{prefix} is not supported: expected a mask length from {shortest} to {longest}"));
+    }
+    if prefix != prefix.trunc() {
+        return Err(format!("invalid subnet {prefix}: it should be {}", prefix.trunc()));
+    }
+    let link_local = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16);
+    if matches!(prefix.addr().octets()[0], 0 | 127 | 224..) || overlaps(prefix, link_local) {
+        return Err(format!("{prefix} contains reserved addresses: use a private range such as 10.9.0.0/24"));
+    }
+    Ok(())
+}
+
+/// The validated parts of Docker's `POST /networks/create` that affect addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NetworkSpec {
+    /// True if the network gives no access to the outside.
+    pub internal: bool,
+    /// True if standalone containers may attach.
+    pub attachable: bool,
+    /// The IPv4 subnet that the operator chose. With `None`, the leader allocates one.
+    pub subnet: Option<Ipv4Net>,
+    /// The part of `subnet` from which addresses are allocated.
+    pub range: Option<Ipv4Net>,
+    /// The gateway's address within `subnet`.
+    pub gateway: Option<Ipv4Addr>,
+    /// Addresses within `subnet` that are never allocated (`--aux-address`).
+    pub reserved: BTreeSet<Ipv4Addr>,
+}
+
+impl NetworkSpec {
+    /// The maximum number of auxiliary addresses.
+    const MAX_RESERVED: usize = 64;
+
+    /// Parses the body of `POST /networks/create`. IPv6 subnets are checked for syntax only.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an address is malformed or outside its subnet, or if there are two IPv4 subnets.
+    pub fn parse(spec_json: &str) -> Result<Self, NetworkSpecError> {
+        let invalid = |reason| NetworkSpecError { field: "IPAM.Config", reason };
+        let request: NetworkCreateRequest = serde_json::from_str(spec_json).map_err(|e| invalid(e.to_string()))?;
+        let (internal, attachable) = (request.internal == Some(true), request.attachable == Some(true));
+        let mut spec = Self { internal, attachable, ..Self::default() };
+        for config in request.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten()) {
+            spec.add_subnet(config).map_err(invalid)?;
+        }
+        Ok(spec)
+    }
+
+    fn add_subnet(&mut self, config: &peer_api_types::IpamConfig) -> Result<(), String> {
+        let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+        let (range, gateway) = (given(&config.ip_range), given(&config.gateway));
+        let Some(text) = given(&config.subnet) else {
+            return range.or(gateway).map_or(Ok(()), |text| Err(format!("{text} needs a subnet: set --subnet too")));
+        };
+        let subnet = match text.parse() {
+            Ok(IpNet::V4(subnet)) => subnet,
+            Ok(IpNet::V6(_)) => return Ok(()),
+            Err(_) => return Err(format!("invalid subnet {text}: expected ADDRESS/BITS, such as 10.9.0.0/24")),
+        };
+        check_prefix(subnet)?;
+        if let Some(first) = self.subnet.replace(subnet) {
+            return Err(format!("a network has one IPv4 subnet, but both {first} and {subnet} are given"));
+        }
+        let host = |role: &str, text: &str| {
+            let address = text.parse().ok().filter(|address| is_host_address(subnet, *address));
+            address.ok_or_else(|| format!("invalid {role} {text}: expected a host address in {subnet}"))
+        };
+        self.gateway = gateway.map(|text| host("gateway", &text)).transpose()?;
+        if let Some(text) = range {
+            let range = text.parse::<Ipv4Net>().ok().map(|range| range.trunc()).filter(|range| subnet.contains(range));
+            self.range = Some(range.ok_or_else(|| format!("invalid IP range {text}: expected a part of {subnet}"))?);
+        }
+        let auxiliary = config.extra.get("AuxiliaryAddresses").and_then(serde_json::Value::as_object);
+        for address in auxiliary.into_iter().flat_map(|by_name| by_name.values()) {
+            self.reserved.insert(host("auxiliary address", address.as_str().unwrap_or_default())?);
+        }
+        // The gateway and the router need an address each.
+        let room = subnet.hosts().count().saturating_sub(3).min(Self::MAX_RESERVED);
+        if self.reserved.len() > room {
+            return Err(format!("{subnet} allows at most {room} auxiliary addresses"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if `address` is in `subnet` and is neither its first nor its last address.
+pub fn is_host_address(subnet: Ipv4Net, address: Ipv4Addr) -> bool {
+    subnet.network() < address && address < subnet.broadcast()
+}
+
+/// The addresses of a network, which are the same on every node. The leader writes this record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subnet {
+    /// The network.
+    pub network: ObjectId,
+    /// The network's name.
+    pub name: String,
+    /// When the network was created. A recreated network has the same id but a later time.
+    pub network_created: WallTime,
+    /// All addresses of the network.
+    pub prefix: Ipv4Net,
+    /// The part of `prefix` from which addresses are allocated.
+    pub range: Ipv4Net,
+    /// The address of each node's bridge, through which containers reach the outside.
+    pub gateway: Ipv4Addr,
+    /// The address of each node's router, which is also the DNS server.
+    pub router: Ipv4Addr,
+    /// Further addresses that are never allocated.
+    pub reserved: BTreeSet<Ipv4Addr>,
+    /// True if the network gives no access to the outside.
+    pub internal: bool,
+    /// True if standalone containers may attach.
+    pub attachable: bool,
+}
+
+impl Subnet {
+    /// Returns true if the prefix is usable and contains the other addresses.
+    pub fn is_valid(&self) -> bool {
+        check_prefix(self.prefix).is_ok()
+            && self.prefix.contains(&self.range)
+            && [self.gateway, self.router].iter().all(|address| is_host_address(self.prefix, *address))
+    }
+}
+
+/// The virtual IPs of a service. The leader writes this record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VirtualIps {
+    /// The service.
+    pub service: ServiceId,
+    /// The virtual IP on each of the service's networks, including the ingress network.
+    pub addresses: Addresses,
+}
+
+/// The address blocks that belong to a node. The leader writes this record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeBlocks {
+    /// The node.
+    pub node: NodeId,
+    /// The node's block on each network, or `None` if the network had no room for one.
+    ///
+    /// On an attachable network, the engine gives these addresses to standalone containers. On the
+    /// ingress network, the block has two addresses: the node's own, followed by its router's.
+    pub blocks: BTreeMap<ObjectId, Option<Ipv4Net>>,
+}
+
+/// Whether a node takes part in the cluster network. It is part of the node's description.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NetworkSupport {
+    /// The node runs a router.
+    Available(NodeNetwork),
+    /// The node's networks are local bridges that do not reach other nodes. Holds the reason.
+    Unavailable(String),
+}
+
+impl NetworkSupport {
+    /// Returns the node's parameters if it takes part in the cluster network.
+    pub fn available(&self) -> Option<&NodeNetwork> {
+        match self {
+            Self::Available(network) => Some(network),
+            Self::Unavailable(_) => None,
+        }
+    }
+}
+
+/// The parameters of a node that takes part in the cluster network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeNetwork {
+    /// The node's WireGuard key.
+    pub public_key: PublicKey,
+    /// True if the node's kernel forwards traffic from the ingress network to its replicas.
+    /// Otherwise other nodes reach its published ports through its agent.
+    pub accepts_ingress: bool,
+    /// The destinations of the node's own routes, except the default route and the routes of cluster
+    /// networks. There are at most [`crate::limits::MAX_NODE_ROUTES`].
+    pub routes: Vec<Ipv4Net>,
+}
+
+impl NodeNetwork {
+    /// Returns a route of the node that overlaps `prefix`, if there is one.
+    pub fn overlapping_route(&self, prefix: Ipv4Net) -> Option<Ipv4Net> {
+        self.routes.iter().copied().find(|route| overlaps(*route, prefix))
+    }
+}
+
+/// A node's standalone containers on attachable networks. That node writes this record.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Attachments {
+    /// The networks that standalone containers use or are about to use.
+    pub networks: BTreeSet<ObjectId>,
+    /// The running containers. There are at most [`crate::limits::MAX_STANDALONE_CONTAINERS`].
+    pub containers: Vec<StandaloneContainer>,
+}
+
+/// A running container that is not a task, but is attached to cluster networks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandaloneContainer {
+    /// The container's name.
+    pub name: String,
+    /// Its address and its further DNS names on each cluster network.
+    pub networks: BTreeMap<ObjectId, (Ipv4Addr, Vec<String>)>,
+    /// True if the cluster's DNS server resolves outside names for this container. False if the
+    /// container has its own DNS servers, or only internal networks.
+    pub forwards_dns: bool,
+}
+
+/// How a container joins a network that spans the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OverlayAttachment {
+    /// The network's addresses.
+    pub subnet: Subnet,
+    /// The addresses that this node's engine may give to standalone containers.
+    pub block: Option<Ipv4Net>,
+    /// The task's address. `None` for a standalone container.
+    pub address: Option<Ipv4Addr>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(config: &str) -> Result<NetworkSpec, NetworkSpecError> {
+        NetworkSpec::parse(&format!(r#"{{"Name": "n", "Attachable": true, "IPAM": {{"Config": [{config}]}}}}"#))
+    }
+
+    #[test]
+    fn spec_with_all_address_options_is_parsed() {
+        let ipv4 = r#"{"Subnet": "10.9.0.0/16", "IPRange": "10.9.4.0/24", "Gateway": "10.9.0.9",
+            "AuxiliaryAddresses": {"printer": "10.9.4.7"}}"#;
+        let expected = NetworkSpec {
+            internal: false,
+            attachable: true,
+            subnet: "10.9.0.0/16".parse().ok(),
+            range: "10.9.4.0/24".parse().ok(),
+            gateway: "10.9.0.9".parse().ok(),
+            reserved: BTreeSet::from([Ipv4Addr::new(10, 9, 4, 7)]),
+        };
+        assert_eq!(parse(&format!(r#"{{"Subnet": "fd00::/64"}}, {ipv4}"#)), Ok(expected));
+    }
+
+    #[test]
+    fn spec_with_unusable_addresses_is_rejected() {
+        for (config, expected) in [
+            (r#"{"Subnet": "10.9.0.0"}"#, "expected ADDRESS/BITS"),
+            (r#"{"Subnet": "10.9.0.1/24"}"#, "it should be 10.9.0.0/24"),
+            (r#"{"Subnet": "10.9.0.0/30"}"#, "from 8 to 29"),
+            (r#"{"Subnet": "127.1.0.0/24"}"#, "reserved addresses"),
+            (r#"{"Subnet": "169.0.0.0/8"}"#, "reserved addresses"),
+            (r#"{"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.255"}"#, "invalid gateway"),
+            (r#"{"Subnet": "10.9.0.0/24", "IPRange": "10.9.0.0/16"}"#, "invalid IP range"),
+            (r#"{"Gateway": "10.9.0.1"}"#, "needs a subnet"),
+            (r#"{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0/24"}"#, "one IPv4 subnet"),
+        ] {
+            let error = parse(config).unwrap_err().to_string();
+            assert!(error.contains(expected), "{config}: {error}");
+        }
+    }
+
+    #[test]
+    fn settings_need_a_pool_that_is_larger_than_a_subnet() {
+        let settings = |pool: &str, subnet_prefix_len| NetworkSettings {
+            address_pools: vec![pool.parse().unwrap()],
+            subnet_prefix_len,
+            encrypted: true,
+        };
+        assert_eq!(NetworkSettings::default().validate(), Ok(()));
+        assert_eq!(settings("10.20.0.0/16", 24).validate(), Ok(()));
+        assert_eq!(settings("10.20.0.0/24", 24).validate().unwrap_err().field, "DefaultAddrPool");
+        assert_eq!(settings("10.20.0.0/16", 30).validate().unwrap_err().field, "SubnetSize");
+    }
+}

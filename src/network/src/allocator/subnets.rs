@@ -1,0 +1,191 @@
+//! Allocation of a subnet to each network.
+//!
+//! A bridge puts its subnet into the node's routing table. A subnet must therefore overlap neither
+//! another network nor any node's own routes.
+
+use super::{AllocatorInput, NodeInput};
+use ipnet::Ipv4Net;
+use peer_model::ids::ObjectId;
+use peer_model::network::{INGRESS_NETWORK, NetworkSpec, NetworkSpecError, Subnet, overlaps};
+use peer_model::time::WallTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// The prefix length of the ingress network in a large pool. It has room for 1,000 nodes and 60,000
+/// tasks with published ports.
+const INGRESS_PREFIX_LEN: u8 = 16;
+/// The ingress network takes at most an eighth of its pool, unless that is less than one subnet.
+const INGRESS_SHARE_BITS: u8 = 3;
+
+/// The reason why a network has no subnet.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SubnetError {
+    /// The network's spec is invalid.
+    #[error(transparent)]
+    Spec(#[from] NetworkSpecError),
+    /// The requested subnet overlaps another network.
+    #[error("subnet {requested} overlaps {other} of network {network}: choose another subnet, or omit it")]
+    OverlapsNetwork {
+        /// The requested subnet.
+        requested: Ipv4Net,
+        /// The other network's subnet.
+        other: Ipv4Net,
+        /// The other network's name.
+        network: String,
+    },
+    /// The requested subnet overlaps a node's address or one of its routes.
+    #[error("subnet {requested} overlaps {route}, which node {node} already uses: choose another subnet, or omit it")]
+    OverlapsNode {
+        /// The requested subnet.
+        requested: Ipv4Net,
+        /// The node's address or route.
+        route: Ipv4Net,
+        /// The node's hostname.
+        node: String,
+    },
+    /// Every subnet of the address pools is in use.
+    #[error(
+        "the address pools have no free subnet: remove unused networks, set a subnet with --subnet, or add a pool with `peer network settings --default-addr-pool`"
+    )]
+    PoolsExhausted,
+}
+
+/// The subnets that the networks should have.
+pub struct SubnetPlan<'a> {
+    /// The subnet of each network that has one.
+    pub subnets: BTreeMap<ObjectId, Subnet>,
+    /// The networks that cannot get a subnet, each with the reason.
+    pub errors: BTreeMap<ObjectId, SubnetError>,
+    /// The prefixes in `subnets`, which do not overlap, by their first address.
+    taken: BTreeMap<Ipv4Addr, ObjectId>,
+    /// Each address and route of a node, with the name of one node that has it.
+    node_routes: BTreeMap<Ipv4Net, &'a str>,
+    input: &'a AllocatorInput<'a>,
+}
+
+impl<'a> SubnetPlan<'a> {
+    /// Keeps the valid subnets and allocates the missing ones. Subnets of removed networks are not
+    /// included, but they are not allocated again while their records exist.
+    pub fn new(input: &'a AllocatorInput<'a>) -> Self {
+        let node_routes = input.nodes.values().flat_map(|node| routes_of(node).map(|route| (route, node.hostname)));
+        let (subnets, errors, taken) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut plan = Self { subnets, errors, taken, node_routes: node_routes.collect(), input };
+
+        // Two leaders may have allocated overlapping subnets. The older network keeps its subnet.
+        let mut networks = input.networks.clone();
+        networks.sort_by_key(|network| (network.created, network.id));
+        networks.retain(|network| {
+            let current = input.subnets.get(&network.id).filter(|subnet| subnet.network_created == network.created);
+            let kept = current.filter(|subnet| plan.overlapping_network(subnet.prefix).is_none());
+            kept.inspect(|subnet| plan.insert(Subnet::clone(subnet))).is_none()
+        });
+        if let Some(prefix) = plan.ingress_prefix() {
+            plan.insert(new_subnet(input.ingress, INGRESS_NETWORK, WallTime(0), prefix, NetworkSpec::default()));
+        }
+        for network in networks {
+            let chosen = NetworkSpec::parse(&network.spec_json).map_err(SubnetError::from).and_then(|spec| {
+                let prefix = plan.choose(network.id, &spec)?;
+                Ok(new_subnet(network.id, &network.name, network.created, prefix, spec))
+            });
+            match chosen {
+                Ok(subnet) => plan.insert(subnet),
+                Err(error) => drop(plan.errors.insert(network.id, error)),
+            }
+        }
+        plan
+    }
+
+    /// Returns the subnet that a new network with this spec would get.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the requested subnet is in use, or if none is requested and none is free.
+    pub fn choose(&self, network: ObjectId, spec: &NetworkSpec) -> Result<Ipv4Net, SubnetError> {
+        if let Some(requested) = spec.subnet {
+            return self.check(requested).map(|()| requested);
+        }
+        // The search starts at a position that depends on the id. Two leaders then choose different
+        // subnets for different networks, and a recreated network gets its subnet back.
+        let len = self.input.settings.subnet_prefix_len;
+        let candidates = self.input.settings.address_pools.iter().flat_map(|pool| parts(*pool, len, network.as_u128()));
+        self.first_free(network, candidates).ok_or(SubnetError::PoolsExhausted)
+    }
+
+    /// Returns the prefix of the ingress network. No container has an interface on that network, so
+    /// it can move when the pools change or a node with an overlapping route joins.
+    fn ingress_prefix(&self) -> Option<Ipv4Net> {
+        let (settings, ingress) = (&self.input.settings, self.input.ingress);
+        let current = self.input.subnets.get(&ingress).map(|subnet| subnet.prefix);
+        let in_pool = current.filter(|prefix| settings.address_pools.iter().any(|pool| pool.contains(prefix)));
+        let candidates = settings.address_pools.iter().flat_map(|pool| {
+            let share = (pool.prefix_len() + INGRESS_SHARE_BITS).min(settings.subnet_prefix_len);
+            parts(*pool, share.max(INGRESS_PREFIX_LEN), 0)
+        });
+        let usable = in_pool.filter(|prefix| self.check(*prefix).is_ok());
+        let fallback = || current.filter(|prefix| self.overlapping_network(*prefix).is_none());
+        usable.or_else(|| self.first_free(ingress, candidates)).or_else(fallback)
+    }
+
+    fn first_free(&self, network: ObjectId, mut candidates: impl Iterator<Item = Ipv4Net>) -> Option<Ipv4Net> {
+        let retired =
+            self.input.subnets.values().filter(|s| s.network != network && !self.subnets.contains_key(&s.network));
+        let retired: Vec<Ipv4Net> = retired.map(|subnet| subnet.prefix).collect();
+        candidates.find(|prefix| {
+            self.overlapping_network(*prefix).is_none()
+                && self.overlapping_route(*prefix).is_none()
+                && !retired.iter().any(|other| overlaps(*other, *prefix))
+        })
+    }
+
+    fn check(&self, requested: Ipv4Net) -> Result<(), SubnetError> {
+        if let Some(other) = self.overlapping_network(requested) {
+            return Err(SubnetError::OverlapsNetwork { requested, other: other.prefix, network: other.name.clone() });
+        }
+        match self.overlapping_route(requested) {
+            Some((route, node)) => Err(SubnetError::OverlapsNode { requested, route, node: node.to_owned() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns a planned subnet that overlaps `prefix`.
+    pub(super) fn overlapping_network(&self, prefix: Ipv4Net) -> Option<&Subnet> {
+        let (_, last) = self.taken.range(..=prefix.broadcast()).next_back()?;
+        self.subnets.get(last).filter(|subnet| overlaps(subnet.prefix, prefix))
+    }
+
+    fn overlapping_route(&self, prefix: Ipv4Net) -> Option<(Ipv4Net, &'a str)> {
+        self.node_routes.iter().map(|(route, node)| (*route, *node)).find(|(route, _)| overlaps(*route, prefix))
+    }
+
+    pub(super) fn insert(&mut self, subnet: Subnet) {
+        self.taken.insert(subnet.prefix.network(), subnet.network);
+        self.subnets.insert(subnet.network, subnet);
+    }
+}
+
+fn routes_of<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Ipv4Net> + use<'a> {
+    let address = if let IpAddr::V4(address) = node.address { Some(Ipv4Net::from(address)) } else { None };
+    node.network.into_iter().flat_map(|network| network.routes.iter().copied()).chain(address)
+}
+
+/// Iterates over the prefixes of length `len` in `pool`, starting at number `start` and wrapping
+/// around. `len` is at most 32.
+fn parts(pool: Ipv4Net, len: u8, start: u128) -> impl Iterator<Item = Ipv4Net> {
+    let count = len.checked_sub(pool.prefix_len()).map_or(0, |bits| 1u128 << bits);
+    (0..count).map(move |n| {
+        let offset = ((start % count + n) % count) << (32 - len);
+        Ipv4Net::new_assert(Ipv4Addr::from_bits(pool.network().to_bits() + offset as u32), len)
+    })
+}
+
+fn new_subnet(network: ObjectId, name: &str, network_created: WallTime, prefix: Ipv4Net, spec: NetworkSpec) -> Subnet {
+    let NetworkSpec { internal, attachable, range, gateway, reserved, .. } = spec;
+    let mut taken: BTreeSet<Ipv4Addr> = reserved.clone();
+    // `NetworkSpec::parse` has checked that two addresses are free.
+    let gateway = gateway.or_else(|| prefix.hosts().find(|ip| !taken.contains(ip))).unwrap_or(prefix.network());
+    taken.insert(gateway);
+    // Users pin low addresses, so the router takes the highest.
+    let router = prefix.hosts().rev().find(|ip| !taken.contains(ip)).unwrap_or(prefix.broadcast());
+    let (name, range) = (name.to_owned(), range.unwrap_or(prefix));
+    Subnet { network, name, network_created, prefix, range, gateway, router, reserved, internal, attachable }
+}

@@ -1,0 +1,24 @@
+//! The decisions of the cluster network: addresses, each node's network table, and DNS answers.
+//!
+//! Every network has one subnet, which is the same on all nodes. On each node, an ordinary Docker
+//! bridge represents the network. The node's *router*, a network namespace that `peer-netd`
+//! manages, is connected to each of these bridges. It forwards packets to other nodes through a
+//! tunnel, balances virtual IPs, and serves DNS.
+//!
+//! - [`allocator`] runs on the leader. It allocates subnets, virtual IPs, blocks and task addresses.
+//! - [`builder`] runs on every node. It derives the node's [`NetworkTable`] from the records.
+//! - [`table`] is the interface to the router: the table, its [`Change`]s and the router's events.
+//! - [`dns`] answers a container's query from the table.
+//!
+//! # Invariants
+//!
+//! - No address belongs to two live tasks once the leader has seen both.
+//! - A virtual IP and a service's DNS names lead only to tasks that are ready and not stopping.
+//! - A container resolves only the names of its own networks.
+
+pub mod allocator;
+pub mod builder;
+pub mod dns;
+pub mod table;
+
+pub use table::{Change, NetworkEvent, NetworkTable};

@@ -1,0 +1,217 @@
+//! The network table, which holds everything that one node's router and DNS server need.
+//!
+//! The core sends [`Change`]s, so the cost of an update does not depend on the size of the table.
+
+use ipnet::Ipv4Net;
+use peer_model::ids::{NodeId, ObjectId, TaskId};
+use peer_model::network::{PublicKey, Subnet};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+
+/// The state of the cluster network as one node needs it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NetworkTable {
+    /// The tunnel between nodes. `None` until this node has the cluster's settings.
+    pub transport: Option<Transport>,
+    /// This node's addresses on the ingress network, if it can use that network.
+    pub ingress: Option<Ingress>,
+    /// The other members that take part in the cluster network. Only they may use the tunnel.
+    pub peers: BTreeMap<NodeId, Peer>,
+    /// The networks that containers on this node use. Their subnets do not overlap.
+    pub networks: BTreeMap<ObjectId, Subnet>,
+    /// The addresses and blocks in use on those networks and on the ingress network. The longest
+    /// matching prefix applies.
+    pub addresses: BTreeMap<Ipv4Net, Address>,
+    /// The DNS names on those networks. A name with no address exists, but has no ready task.
+    pub names: BTreeMap<Name, Vec<Ipv4Addr>>,
+}
+
+/// The protocol of the tunnel between nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Transport {
+    /// Encrypted and authenticated.
+    WireGuard,
+    /// Unencrypted.
+    Vxlan,
+}
+
+/// The link between a node's own network namespace and its router.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ingress {
+    /// The subnet of the ingress network, which the node routes to its router.
+    pub subnet: Ipv4Net,
+    /// The node's address. It is the source of the connections that the node forwards.
+    pub host: Ipv4Addr,
+    /// The router's address. Other nodes probe it.
+    pub router: Ipv4Addr,
+}
+
+impl Ingress {
+    /// Returns the link that uses a node's two-address `block` of `subnet`.
+    pub fn new(subnet: Ipv4Net, block: Ipv4Net) -> Self {
+        Self { subnet, host: block.network(), router: block.broadcast() }
+    }
+}
+
+/// Another node that takes part in the cluster network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// The UDP address of its agent, which its tunnel shares.
+    pub endpoint: SocketAddr,
+    /// Its WireGuard key.
+    pub public_key: PublicKey,
+    /// The address of its router on the ingress network, if both nodes can use that network.
+    pub router: Option<Ipv4Addr>,
+    /// True if the failure detector considers the node down. Its routes stay, because its
+    /// containers may still run.
+    pub is_down: bool,
+}
+
+/// The use of an address or a block.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Address {
+    /// The network that the address is on.
+    pub network: ObjectId,
+    /// The result of a reverse lookup, such as `web.1.TASK.front`.
+    pub name: Option<String>,
+    /// Where packets for the address go.
+    pub target: Target,
+}
+
+/// The destination of the packets for an [`Address`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Target {
+    /// A container on this node's bridge.
+    Container(DnsClient),
+    /// The ingress address of a task on this node. The router passes its packets to
+    /// [`Ingress::host`], where the routing mesh forwards them to the container.
+    Host,
+    /// Another node, through the tunnel. That node may be missing from [`NetworkTable::peers`].
+    Node(NodeId),
+    /// A virtual IP, balanced per connection over these task addresses. They are sorted.
+    Virtual(Vec<Ipv4Addr>),
+}
+
+/// What a local container may resolve.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsClient {
+    /// The container's networks, in the order in which they are searched.
+    pub networks: Vec<ObjectId>,
+    /// True if queries for outside names are forwarded. False if the container has its own DNS
+    /// servers, or only internal networks.
+    pub forwards: bool,
+}
+
+/// A DNS name on one network.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Name {
+    /// The network on which the name resolves.
+    pub network: ObjectId,
+    /// The name in lowercase, without a final dot.
+    pub text: String,
+}
+
+impl Name {
+    /// Creates a name from text in any case, with or without a final dot.
+    pub fn new(network: ObjectId, text: &str) -> Self {
+        Self { network, text: text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase() }
+    }
+}
+
+/// A change of one entry of a [`NetworkTable`]. A value of `None` removes the entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// Sets [`NetworkTable::transport`].
+    Transport(Option<Transport>),
+    /// Sets [`NetworkTable::ingress`].
+    Ingress(Option<Ingress>),
+    /// Changes [`NetworkTable::peers`].
+    Peer(NodeId, Option<Peer>),
+    /// Changes [`NetworkTable::networks`].
+    Network(ObjectId, Option<Subnet>),
+    /// Changes [`NetworkTable::addresses`].
+    Address(Ipv4Net, Option<Address>),
+    /// Changes [`NetworkTable::names`].
+    Name(Name, Option<Vec<Ipv4Addr>>),
+}
+
+impl NetworkTable {
+    /// Applies `change` and returns its inverse, which holds the entry's previous value.
+    pub fn apply(&mut self, change: Change) -> Change {
+        fn set<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, value: Option<V>) -> Option<V> {
+            match value {
+                Some(value) => map.insert(key.clone(), value),
+                None => map.remove(key),
+            }
+        }
+        match change {
+            Change::Transport(transport) => Change::Transport(std::mem::replace(&mut self.transport, transport)),
+            Change::Ingress(ingress) => Change::Ingress(std::mem::replace(&mut self.ingress, ingress)),
+            Change::Peer(node, peer) => Change::Peer(node, set(&mut self.peers, &node, peer)),
+            Change::Network(id, subnet) => Change::Network(id, set(&mut self.networks, &id, subnet)),
+            Change::Address(prefix, address) => Change::Address(prefix, set(&mut self.addresses, &prefix, address)),
+            Change::Name(name, addresses) => {
+                let previous = set(&mut self.names, &name, addresses);
+                Change::Name(name, previous)
+            }
+        }
+    }
+
+    /// Returns the changes that turn this table into `target`. It visits both tables.
+    pub fn changes_to(&self, target: &Self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        changes.extend((self.transport != target.transport).then_some(Change::Transport(target.transport)));
+        changes.extend((self.ingress != target.ingress).then_some(Change::Ingress(target.ingress)));
+        changes.extend(differences(&self.peers, &target.peers).map(|(k, v)| Change::Peer(k, v)));
+        changes.extend(differences(&self.networks, &target.networks).map(|(k, v)| Change::Network(k, v)));
+        changes.extend(differences(&self.addresses, &target.addresses).map(|(k, v)| Change::Address(k, v)));
+        changes.extend(differences(&self.names, &target.names).map(|(k, v)| Change::Name(k, v)));
+        changes
+    }
+
+    /// Returns the entry for exactly this address, ignoring blocks.
+    pub fn address(&self, address: Ipv4Addr) -> Option<&Address> {
+        self.addresses.get(&Ipv4Net::from(address))
+    }
+
+    /// Iterates over the virtual IPs, each with its backends.
+    pub fn virtual_ips(&self) -> impl Iterator<Item = (Ipv4Addr, &[Ipv4Addr])> {
+        self.addresses.iter().filter_map(|(prefix, address)| match &address.target {
+            Target::Virtual(backends) => Some((prefix.addr(), backends.as_slice())),
+            _ => None,
+        })
+    }
+}
+
+/// Iterates over the keys whose values differ, each with its value in `new`.
+pub(crate) fn differences<'a, K: Ord + Clone, V: PartialEq + Clone>(
+    old: &'a BTreeMap<K, V>,
+    new: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = (K, Option<V>)> + 'a {
+    let removed = old.keys().filter(|key| !new.contains_key(key)).map(|key| (key.clone(), None));
+    let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
+    removed.chain(changed.map(|(key, value)| (key.clone(), Some(value.clone()))))
+}
+
+/// A report from the node's router.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NetworkEvent {
+    /// All changes up to this version are in effect: no connection attempt to a removed backend is
+    /// pending, and no DNS answer with a removed address is still valid.
+    Applied {
+        /// The version of the last change in effect.
+        version: u64,
+    },
+    /// Every connection through the router to a task is closed or idle.
+    Drained {
+        /// The drained task.
+        task: TaskId,
+    },
+    /// The peers that do not respond to probes through the tunnel. Replaces the previous report.
+    Unreachable(BTreeSet<NodeId>),
+    /// The node's own routes, as in [`peer_model::network::NodeNetwork::routes`].
+    Routes(Vec<Ipv4Net>),
+    /// Why the router cannot apply the table, or `None` once it has recovered.
+    Failure(Option<String>),
+}
