@@ -1,6 +1,6 @@
 //! Route table of the API.
 
-use super::handlers::{cert, events, logs, network, node, object, peer, service, swarm, system, task};
+use super::handlers::{cert, events, logs, network, node, object, peer, service, standalone, swarm, system, task};
 use super::request::{self, ParsedRequest};
 use super::request_id;
 use super::response::{ApiError, ApiResult};
@@ -43,12 +43,12 @@ async fn respond(api: Arc<Api>, method: Method, request: Request) -> Response {
             response
         }
         Some(engine) if method == Method::POST && segments == ["containers", "create"] => {
-            network::create_container(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
+            standalone::create_container(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
         }
         Some(engine)
             if method == Method::GET && matches!(*segments, ["containers", "json"] | ["containers", _, "json"]) =>
         {
-            network::forward_container_query(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
+            standalone::forward_container_query(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
         }
         _ if method == Method::GET && segments == ["events"] => {
             let mut response = events::stream(&api, request).await.unwrap_or_else(ApiError::into_response);

@@ -9,6 +9,7 @@ pub mod node;
 pub mod object;
 pub mod peer;
 pub mod service;
+pub mod standalone;
 pub mod swarm;
 pub mod system;
 pub mod task;
