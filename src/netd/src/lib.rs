@@ -3,5 +3,9 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod client;
+#[cfg(target_os = "linux")]
+pub mod dns;
+#[cfg(target_os = "linux")]
+pub mod probe;
 
 pub use client::{ProbeResult, RouterConfig, RouterError, RouterHandle, RouterStats, Unavailable};

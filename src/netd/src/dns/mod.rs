@@ -1,0 +1,264 @@
+//! The DNS server for a node's containers.
+//!
+//! The server listens inside the router, where the source address identifies the container.
+//! [`peer_network::dns::answer`] decides each response. Queries for outside names are forwarded from
+//! the node's own namespace, where a resolver on a loopback address is reachable.
+//!
+//! A cluster name is answered without waiting for anything. Forwarded queries and TCP connections
+//! are limited, and a container that exceeds a limit displaces only its own.
+
+mod message;
+#[cfg(test)]
+mod tests;
+mod upstream;
+
+use hickory_proto::op::ResponseCode;
+use message::{Protocol, Request, read_frame, write_frame};
+use peer_linux::namespace::Namespace;
+use peer_network::NetworkTable;
+use peer_network::dns::{Answer, TTL, answer};
+use peer_runtime::accept_loop::accept;
+use peer_runtime::conn_limit::ConnectionLimiter;
+use rand::seq::IndexedRandom;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use upstream::Upstream;
+
+const PORT: u16 = 53;
+/// The maximum number of UDP queries that are being forwarded. Each uses up to three sockets.
+const MAX_FORWARDED_QUERIES: usize = 256;
+const MAX_TCP_CONNECTIONS: usize = 64;
+/// How long a TCP client may take to send a query or to read a response.
+const TCP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size of the largest query. Real queries have at most a few hundred bytes.
+const MAX_QUERY_BYTES: usize = 1_500;
+/// The requested size of the UDP receive buffer, which holds the queries while the daemon restarts.
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+/// How long a client may use an answer. Caches count whole seconds, so they can exceed the TTL.
+const ANSWER_LIFETIME: Duration = TTL.saturating_add(Duration::from_secs(1));
+
+/// The server's sockets. They can outlive a [`Server`], so that queries wait during a restart.
+#[derive(Debug)]
+pub struct Sockets {
+    /// The socket for queries over UDP.
+    pub udp: std::net::UdpSocket,
+    /// The listener for queries over TCP.
+    pub tcp: std::net::TcpListener,
+}
+
+impl Sockets {
+    /// Binds port 53 on all present and future addresses of `router`.
+    ///
+    /// # Errors
+    /// Fails if the port is in use, or without the privileges to enter the namespace.
+    pub fn bind(router: &Namespace) -> io::Result<Self> {
+        let bind = || {
+            let udp = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
+            socket2::SockRef::from(&udp).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+            Ok(Self { udp, tcp: std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))? })
+        };
+        router.run(bind).map_err(|error| io::Error::new(error.kind(), format!("cannot bind the DNS port: {error}")))
+    }
+}
+
+/// A running DNS server. It stops when it is dropped.
+pub struct Server {
+    resolver: Arc<Resolver>,
+    _stop: DropGuard,
+}
+
+impl Server {
+    /// Starts serving `table` on the current runtime, whose threads must be in the node's own
+    /// network namespace.
+    ///
+    /// # Errors
+    /// Fails if the sockets cannot be duplicated.
+    pub fn start(sockets: &Sockets, table: Arc<RwLock<NetworkTable>>) -> io::Result<Self> {
+        Self::with_upstream(sockets, table, Upstream::new("/etc/resolv.conf".into(), PORT))
+    }
+
+    fn with_upstream(sockets: &Sockets, table: Arc<RwLock<NetworkTable>>, upstream: Upstream) -> io::Result<Self> {
+        sockets.udp.set_nonblocking(true)?;
+        sockets.tcp.set_nonblocking(true)?;
+        let udp = Arc::new(UdpSocket::from_std(sockets.udp.try_clone()?)?);
+        let tcp = TcpListener::from_std(sockets.tcp.try_clone()?)?;
+        let resolver = Arc::new(Resolver::new(table, upstream));
+        let stop = CancellationToken::new();
+        tokio::spawn(stop.clone().run_until_cancelled_owned(serve_udp(udp, resolver.clone())));
+        tokio::spawn(serve_tcp(tcp, resolver.clone(), stop.clone()));
+        Ok(Self { resolver, _stop: stop.drop_guard() })
+    }
+
+    /// Returns when the last answer that contained `address` expires in the clients' caches, or
+    /// `None` if no such answer is valid.
+    pub fn answers_expire_at(&self, address: Ipv4Addr) -> Option<Instant> {
+        self.resolver.recent.lock().unwrap_or_else(PoisonError::into_inner).expiry(address, Instant::now())
+    }
+
+    /// Returns the number of queries by outcome, as in [`crate::RouterStats::dns_queries`].
+    pub fn counters(&self) -> BTreeMap<String, u64> {
+        let Counters { answered, forwarded, refused, failed } = &self.resolver.counters;
+        [("answered", answered), ("forwarded", forwarded), ("refused", refused), ("failed", failed)]
+            .map(|(outcome, count)| (outcome.to_owned(), count.load(Ordering::Relaxed)))
+            .into()
+    }
+}
+
+async fn serve_udp(socket: Arc<UdpSocket>, resolver: Arc<Resolver>) {
+    let limiter = ConnectionLimiter::new(MAX_FORWARDED_QUERIES);
+    let mut buffer = vec![0; MAX_QUERY_BYTES];
+    // Waiting for room in the send buffer would let one client delay the others.
+    let send = |socket: &UdpSocket, response: &[u8], client: SocketAddr| {
+        if let Err(error) = socket2::SockRef::from(socket).send_to(response, &client.into()) {
+            tracing::debug!(%client, %error, "failed to send a DNS response");
+        }
+    };
+    loop {
+        let Ok((length, SocketAddr::V4(client))) = socket.recv_from(&mut buffer).await else { continue };
+        match resolver.resolve(&buffer[..length], *client.ip(), Protocol::Udp) {
+            Action::Ignore => {}
+            Action::Respond(response) => send(&socket, &response, client.into()),
+            Action::Forward(request) => {
+                let Some(slot) = limiter.try_acquire((*client.ip()).into()) else {
+                    send(&socket, &resolver.fail(&request), client.into());
+                    continue;
+                };
+                let (socket, resolver) = (socket.clone(), resolver.clone());
+                tokio::spawn(async move {
+                    let response = tokio::select! {
+                        biased;
+                        () = slot.evicted() => resolver.fail(&request),
+                        response = resolver.forward(&request) => response,
+                    };
+                    send(&socket, &response, client.into());
+                });
+            }
+        }
+    }
+}
+
+async fn serve_tcp(listener: TcpListener, resolver: Arc<Resolver>, stop: CancellationToken) {
+    let limiter = ConnectionLimiter::new(MAX_TCP_CONNECTIONS);
+    while let Some((stream, client)) = accept(&listener, "the DNS server", &stop).await {
+        let (SocketAddr::V4(client), Some(slot)) = (client, limiter.try_acquire(client.ip())) else { continue };
+        let (resolver, stop) = (resolver.clone(), stop.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = slot.evicted() => {}
+                _ = serve_connection(stream, *client.ip(), &resolver) => {}
+            }
+        });
+    }
+}
+
+async fn serve_connection(mut stream: TcpStream, client: Ipv4Addr, resolver: &Resolver) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    loop {
+        let query = timeout(TCP_TIMEOUT, read_frame(&mut stream, MAX_QUERY_BYTES)).await??;
+        let response = match resolver.resolve(&query, client, Protocol::Tcp) {
+            Action::Ignore => return Ok(()),
+            Action::Respond(response) => response,
+            Action::Forward(request) => resolver.forward(&request).await,
+        };
+        timeout(TCP_TIMEOUT, write_frame(&mut stream, &response)).await??;
+    }
+}
+
+/// What the server does with a received message.
+enum Action {
+    Ignore,
+    Respond(Vec<u8>),
+    Forward(Box<Request>),
+}
+
+#[derive(Default)]
+struct Counters {
+    answered: AtomicU64,
+    forwarded: AtomicU64,
+    refused: AtomicU64,
+    failed: AtomicU64,
+}
+
+/// The part of the server that does not depend on the client's protocol.
+struct Resolver {
+    table: Arc<RwLock<NetworkTable>>,
+    upstream: Upstream,
+    recent: Mutex<RecentAnswers>,
+    counters: Counters,
+}
+
+impl Resolver {
+    fn new(table: Arc<RwLock<NetworkTable>>, upstream: Upstream) -> Self {
+        Self { table, upstream, recent: Mutex::default(), counters: Counters::default() }
+    }
+
+    fn resolve(&self, query: &[u8], client: Ipv4Addr, protocol: Protocol) -> Action {
+        let request = match Request::parse(query, protocol) {
+            Ok(request) => request,
+            Err(response) => {
+                self.counters.failed.fetch_add(1, Ordering::Relaxed);
+                return response.map_or(Action::Ignore, Action::Respond);
+            }
+        };
+        // The lock is held until the answer is recorded. An address that has been removed from the
+        // table therefore has its final expiry time.
+        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let Counters { answered, refused, .. } = &self.counters;
+        let (counter, response) = match answer(&table, client, &request.name(), request.query_type()) {
+            Answer::Addresses(all) => {
+                // The sample is in random order, which spreads the clients that use the first record.
+                let addresses: Vec<_> = all.sample(&mut rand::rng(), request.max_addresses()).copied().collect();
+                self.recent.lock().unwrap_or_else(PoisonError::into_inner).record(&addresses, Instant::now());
+                (answered, request.address_response(&addresses))
+            }
+            Answer::Name(name) => (answered, request.name_response(name)),
+            Answer::Empty => (answered, request.empty_response(ResponseCode::NoError)),
+            Answer::NotFound => (answered, request.empty_response(ResponseCode::NXDomain)),
+            Answer::Refuse => (refused, request.empty_response(ResponseCode::Refused)),
+            Answer::Forward => return Action::Forward(Box::new(request)),
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+        Action::Respond(response)
+    }
+
+    async fn forward(&self, request: &Request) -> Vec<u8> {
+        let Some(response) = self.upstream.forward(request).await else { return self.fail(request) };
+        self.counters.forwarded.fetch_add(1, Ordering::Relaxed);
+        response
+    }
+
+    fn fail(&self, request: &Request) -> Vec<u8> {
+        self.counters.failed.fetch_add(1, Ordering::Relaxed);
+        request.empty_response(ResponseCode::ServFail)
+    }
+}
+
+/// The addresses in recent answers. It holds at most those of two [`ANSWER_LIFETIME`]s.
+#[derive(Default)]
+struct RecentAnswers {
+    expiries: BTreeMap<Ipv4Addr, Instant>,
+    next_cleanup: Option<Instant>,
+}
+
+impl RecentAnswers {
+    fn record(&mut self, addresses: &[Ipv4Addr], now: Instant) {
+        let expiry = now + ANSWER_LIFETIME;
+        if self.next_cleanup.is_none_or(|time| time <= now) {
+            self.expiries.retain(|_, time| *time > now);
+            self.next_cleanup = Some(expiry);
+        }
+        self.expiries.extend(addresses.iter().map(|address| (*address, expiry)));
+    }
+
+    fn expiry(&self, address: Ipv4Addr, now: Instant) -> Option<Instant> {
+        self.expiries.get(&address).copied().filter(|time| *time > now)
+    }
+}

@@ -1,0 +1,125 @@
+//! Forwarding of queries to the node's own DNS servers.
+//!
+//! Every query tries the servers in the order of `resolv.conf`, even after a failure, because the
+//! first server may have private names that the others lack. Every exchange uses a random id and a
+//! new socket, which makes responses hard to forge (RFC 5452).
+
+use super::message::{Protocol, Request, read_frame, write_frame};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use hickory_proto::op::ResponseCode;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, interval, sleep, sleep_until};
+
+/// How long forwarding may take. The engine's resolver waits four seconds.
+const TIMEOUT: Duration = Duration::from_millis(3_500);
+/// The delay before a query is repeated, and is also sent to the next server.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the contents of `resolv.conf` are cached.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of servers that are used, as in glibc.
+const MAX_SERVERS: usize = 3;
+/// The servers that Docker uses on a node that has none.
+const FALLBACK_SERVERS: [Ipv4Addr; 2] = [Ipv4Addr::new(8, 8, 8, 8), Ipv4Addr::new(8, 8, 4, 4)];
+
+/// The DNS servers in a `resolv.conf` file.
+pub(super) struct Upstream {
+    path: PathBuf,
+    port: u16,
+    /// The servers, and when the file was read.
+    cache: Mutex<Option<(Instant, Vec<SocketAddr>)>>,
+}
+
+impl Upstream {
+    pub(super) fn new(path: PathBuf, port: u16) -> Self {
+        Self { path, port, cache: Mutex::default() }
+    }
+
+    /// Returns the first useful response, or else the last error response. Returns `None` if no
+    /// server responds in time.
+    pub(super) async fn forward(&self, request: &Request) -> Option<Vec<u8>> {
+        let deadline = Instant::now() + TIMEOUT;
+        let mut servers = self.servers().into_iter();
+        let mut exchanges = FuturesUnordered::new();
+        let mut error_response = None;
+        loop {
+            exchanges.extend(servers.next().map(|server| exchange(server, request)));
+            tokio::select! {
+                result = exchanges.next() => match result {
+                    Some(Ok((ResponseCode::ServFail | ResponseCode::Refused | ResponseCode::NotImp, response))) => {
+                        error_response = Some(response);
+                    }
+                    Some(Ok((_, response))) => return Some(response),
+                    Some(Err(error)) => tracing::debug!(%error, "failed to forward a DNS query"),
+                    None => return error_response,
+                },
+                () = sleep(RETRY_DELAY) => {}
+                () = sleep_until(deadline) => return error_response,
+            }
+        }
+    }
+
+    fn servers(&self) -> Vec<SocketAddr> {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let servers = match (cache.take(), Instant::now()) {
+            (Some((read_at, servers)), now) if now < read_at + RELOAD_INTERVAL => (read_at, servers),
+            (previous, now) => match (std::fs::read(&self.path), previous) {
+                // A transient error must not send private names to the fallback servers.
+                (Err(_), Some((_, servers))) => (now, servers),
+                (text, _) => (now, parse_servers(&String::from_utf8_lossy(&text.unwrap_or_default()), self.port)),
+            },
+        };
+        cache.insert(servers).1.clone()
+    }
+}
+
+/// Returns the servers in the text of a `resolv.conf` file, or the fallback servers.
+pub(super) fn parse_servers(text: &str, port: u16) -> Vec<SocketAddr> {
+    let server = |line: &str| {
+        let mut words = line.split(['#', ';']).next()?.split_whitespace();
+        let address = words.next().filter(|keyword| *keyword == "nameserver").and(words.next())?;
+        let Some((address, zone)) = address.split_once('%') else {
+            return Some(SocketAddr::new(address.parse().ok()?, port));
+        };
+        let index = std::fs::read_to_string(format!("/sys/class/net/{zone}/ifindex"));
+        let scope = index.as_deref().unwrap_or(zone).trim().parse().ok()?;
+        Some(SocketAddrV6::new(address.parse().ok()?, port, 0, scope).into())
+    };
+    let servers: Vec<_> = text.lines().filter_map(server).take(MAX_SERVERS).collect();
+    if servers.is_empty() { FALLBACK_SERVERS.map(|address| (address, port).into()).into() } else { servers }
+}
+
+/// Sends `request` to `server` over the client's protocol, and waits for a valid response.
+async fn exchange(server: SocketAddr, request: &Request) -> io::Result<(ResponseCode, Vec<u8>)> {
+    let id = rand::random();
+    let query = request.with_id(id);
+    if request.protocol == Protocol::Tcp {
+        let mut stream = TcpStream::connect(server).await?;
+        write_frame(&mut stream, &query).await?;
+        let response = read_frame(&mut stream, usize::MAX).await?;
+        return request.relay(id, &response).ok_or_else(|| io::Error::other("the response does not match the query"));
+    }
+    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(server).await?;
+    // The extra byte reveals a response that is too long.
+    let mut buffer = vec![0; usize::from(request.max_response_bytes) + 1];
+    let mut retries = interval(RETRY_DELAY);
+    loop {
+        tokio::select! {
+            _ = retries.tick() => {
+                socket.send(&query).await?;
+            }
+            length = socket.recv(&mut buffer) => {
+                if let Some(response) = request.relay(id, &buffer[..length?]) {
+                    return Ok(response);
+                }
+            }
+        }
+    }
+}

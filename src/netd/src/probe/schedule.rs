@@ -1,0 +1,363 @@
+//! The state machine that decides which probes to send, and evaluates the replies.
+//!
+//! Time is counted in ticks, and a peer is unreachable only after a number of unanswered probes.
+//! A stalled process therefore causes no false alarm. The durations in the comments assume five
+//! ticks per second.
+//!
+//! The search for the path MTU follows RFC 8899. A padded probe that was not answered is repeated
+//! together with a small *control* probe. It counts as too large only if the control probe is
+//! answered, so an outage does not reduce the MTU.
+
+use super::Report;
+use peer_model::ids::NodeId;
+use peer_model::network::NETWORK_MTU;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// Ticks between the probes of a peer that responds (2 s).
+const IDLE_INTERVAL: u64 = 10;
+/// Ticks between the probes of a peer that is new or unreachable (1 s).
+const RECOVERY_INTERVAL: u64 = 5;
+/// Ticks for which a new peer may be silent (9 s). It may not have this node's key yet, and
+/// WireGuard repeats a handshake only every five seconds.
+const GRACE_PERIOD: u64 = 45;
+/// The number of consecutive unanswered probes, one per tick, that make a peer unreachable. With
+/// 20 % loss in each direction, that happens by chance once in ten million times.
+const MAX_UNANSWERED: u32 = 16;
+/// Ticks between the checks of a peer's MTU (30 s).
+const MTU_INTERVAL: u64 = 150;
+/// The smallest MTU that is reported. Every IPv4 host accepts packets of this size.
+const MIN_MTU: u16 = 576;
+/// The number of lost probes that show that the current MTU is too large.
+const LOSSES_TO_REDUCE: u32 = 12;
+/// The same for any other size. A wrong result makes the MTU a little too small for a while.
+const LOSSES_TO_SKIP: u32 = 3;
+
+/// The maximum numbers of probes in one tick.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Budget {
+    /// Periodic probes, which are the only traffic while nothing changes.
+    pub(super) periodic: usize,
+    /// Probes that confirm a failure or search for an MTU. At least two.
+    pub(super) follow_up: usize,
+}
+
+/// The purpose of a probe, which its reply repeats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probe {
+    /// A small packet.
+    Small,
+    /// An IP packet of this size.
+    Padded(u16),
+    /// A small packet that directly follows a padded probe of this size.
+    Control(u16),
+}
+
+/// The probing state of all peers.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    budget: Budget,
+    now: u64,
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    /// The tick until which silence is ignored. The first reply ends that period.
+    grace_until: u64,
+    /// The number of small probes since the last reply.
+    unanswered: u32,
+    is_unreachable: bool,
+    next_probe: u64,
+    /// The result of the last completed search.
+    mtu: Option<u16>,
+    /// The tick of the next search. `None` before the first reply.
+    next_search: Option<u64>,
+    search: Option<Search>,
+}
+
+/// A binary search for the path MTU, which is in `low..=high`.
+#[derive(Debug)]
+struct Search {
+    low: u16,
+    high: u16,
+    /// The size that is being tested.
+    size: u16,
+    is_sent: bool,
+    losses: u32,
+}
+
+impl Schedule {
+    pub(super) fn new(budget: Budget) -> Self {
+        Self { budget, now: 0, peers: BTreeMap::new() }
+    }
+
+    /// Adds a peer, or resets its state.
+    pub(super) fn insert(&mut self, node: NodeId) {
+        let peer = Peer {
+            grace_until: self.now + GRACE_PERIOD,
+            unanswered: 0,
+            is_unreachable: false,
+            next_probe: self.now,
+            mtu: None,
+            next_search: None,
+            search: None,
+        };
+        self.peers.insert(node, peer);
+    }
+
+    pub(super) fn remove(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+    }
+
+    /// Advances the time, and returns the probes to send in this order.
+    pub(super) fn tick(&mut self) -> Vec<(NodeId, Probe)> {
+        self.now += 1;
+        let now = self.now;
+        for peer in self.peers.values_mut().filter(|peer| peer.unanswered >= MAX_UNANSWERED) {
+            (peer.is_unreachable, peer.unanswered, peer.search) = (true, 0, None);
+        }
+        let mut probes = Vec::new();
+
+        // The longest silence comes first, so that a large partition is confirmed peer by peer.
+        let mut busy: Vec<_> = self.peers.iter_mut().filter(|(_, p)| p.unanswered > 0 || p.search.is_some()).collect();
+        busy.sort_by_key(|(_, peer)| Reverse(peer.unanswered));
+        for (node, peer) in busy {
+            if probes.len() + 2 > self.budget.follow_up {
+                break;
+            }
+            probes.extend(peer.follow_up(now).into_iter().map(|probe| (*node, probe)));
+        }
+
+        let mut due: Vec<_> = self.peers.iter_mut().filter(|(_, peer)| peer.next_probe <= now).collect();
+        due.sort_by_key(|(_, peer)| peer.next_probe);
+        probes.extend(due.into_iter().take(self.budget.periodic).map(|(node, peer)| (*node, peer.periodic(now))));
+        probes
+    }
+
+    /// Records the reply to a probe.
+    pub(super) fn receive(&mut self, node: NodeId, probe: Probe) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        if peer.is_unreachable || peer.next_search.is_none() {
+            // The path is new, or it may have changed.
+            peer.start_search(self.now);
+        }
+        (peer.is_unreachable, peer.unanswered, peer.grace_until) = (false, 0, 0);
+        let current = peer.mtu.unwrap_or(NETWORK_MTU);
+        if let Some(mtu) = peer.search.as_mut().and_then(|search| search.receive(probe, current)) {
+            (peer.mtu, peer.search) = (Some(mtu), None);
+        }
+    }
+
+    /// Returns the peer's MTU, once a search has finished.
+    pub(super) fn mtu(&self, node: NodeId) -> Option<u16> {
+        self.peers.get(&node)?.mtu
+    }
+
+    /// Returns the size up to which the current search has found the path to work.
+    pub(super) fn mtu_lower_bound(&self, node: NodeId) -> Option<u16> {
+        Some(self.peers.get(&node)?.search.as_ref()?.low)
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let reduced = |peer: &Peer| peer.mtu.filter(|mtu| *mtu < NETWORK_MTU);
+        Report {
+            unreachable: self.peers.iter().filter(|(_, peer)| peer.is_unreachable).map(|(node, _)| *node).collect(),
+            reduced_mtus: self.peers.iter().filter_map(|(node, peer)| Some((*node, reduced(peer)?))).collect(),
+        }
+    }
+}
+
+impl Peer {
+    fn periodic(&mut self, now: u64) -> Probe {
+        if self.is_unreachable || now < self.grace_until {
+            self.next_probe = now + RECOVERY_INTERVAL;
+            return Probe::Small;
+        }
+        self.next_probe = now + IDLE_INTERVAL;
+        if self.search.is_none() && self.next_search.is_some_and(|tick| tick <= now) {
+            let search = self.start_search(now);
+            search.is_sent = true;
+            return Probe::Padded(search.size);
+        }
+        self.unanswered += 1;
+        Probe::Small
+    }
+
+    fn follow_up(&mut self, now: u64) -> Vec<Probe> {
+        self.next_probe = now + IDLE_INTERVAL;
+        let probes = match &mut self.search {
+            Some(search) if self.unanswered == 0 => {
+                if !std::mem::replace(&mut search.is_sent, true) {
+                    return vec![Probe::Padded(search.size)];
+                }
+                vec![Probe::Padded(search.size), Probe::Control(search.size)]
+            }
+            _ => vec![Probe::Small],
+        };
+        self.unanswered += 1;
+        probes
+    }
+
+    fn start_search(&mut self, now: u64) -> &mut Search {
+        self.next_search = Some(now + MTU_INTERVAL);
+        let size = self.mtu.unwrap_or(NETWORK_MTU);
+        self.search.insert(Search { low: MIN_MTU, high: NETWORK_MTU, size, is_sent: false, losses: 0 })
+    }
+}
+
+impl Search {
+    /// Records a reply, and returns the MTU if the search has finished. `current` is the MTU in use.
+    fn receive(&mut self, probe: Probe, current: u16) -> Option<u16> {
+        match probe {
+            Probe::Padded(size) if size == self.size => self.low = size,
+            Probe::Control(size) if size == self.size => {
+                self.losses += 1;
+                if self.losses < if size == current { LOSSES_TO_REDUCE } else { LOSSES_TO_SKIP } {
+                    return None;
+                }
+                self.high = size - 1;
+            }
+            _ => return None,
+        }
+        if self.low >= self.high {
+            return Some(self.low);
+        }
+        // If the current MTU works, the next larger size shows whether it has increased.
+        self.size = if self.low == current { current + 1 } else { (self.low + self.high).div_ceil(2) };
+        // A size after the first is likely to fail, so its first probe has a control probe too.
+        (self.is_sent, self.losses) = (true, 0);
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::BACKGROUND_BUDGET;
+    use super::*;
+    use rand::rngs::ChaCha8Rng;
+    use rand::{RngExt, SeedableRng};
+    use std::collections::VecDeque;
+
+    const SECOND: usize = 5;
+    const NODE: NodeId = NodeId::from_u128(0);
+
+    /// A schedule whose peers all have the same path.
+    struct Simulation {
+        schedule: Schedule,
+        random: ChaCha8Rng,
+        mtu: u16,
+        /// The probability that a probe or its reply is lost.
+        loss: f64,
+        /// The replies of each tick. The initial length is the round-trip time in ticks.
+        in_flight: VecDeque<Vec<(NodeId, Probe)>>,
+        sent: Vec<Probe>,
+    }
+
+    impl Simulation {
+        fn new(peers: u128) -> Self {
+            let mut schedule = Schedule::new(BACKGROUND_BUDGET);
+            (0..peers).for_each(|node| schedule.insert(NodeId::from_u128(node)));
+            let random = ChaCha8Rng::seed_from_u64(1);
+            Self { schedule, random, mtu: 1_500, loss: 0.0, in_flight: VecDeque::new(), sent: Vec::new() }
+        }
+
+        fn run(&mut self, ticks: usize) -> Report {
+            for _ in 0..ticks {
+                let mut probes = self.schedule.tick();
+                assert!(probes.len() <= BACKGROUND_BUDGET.periodic + BACKGROUND_BUDGET.follow_up);
+                self.sent.extend(probes.iter().map(|(_, probe)| *probe));
+                probes.retain(|(_, probe)| !matches!(probe, Probe::Padded(size) if *size > self.mtu));
+                probes.retain(|_| !self.random.random_bool(self.loss));
+                self.in_flight.push_back(probes);
+                for (node, probe) in self.in_flight.pop_front().unwrap() {
+                    self.schedule.receive(node, probe);
+                }
+            }
+            self.schedule.report()
+        }
+    }
+
+    #[test]
+    fn silent_peer_is_unreachable_in_five_seconds_and_recovers_in_one() {
+        for phase in 1..40 * SECOND {
+            let mut simulation = Simulation::new(2);
+            simulation.run(phase);
+            simulation.loss = 1.0;
+            assert_eq!(simulation.run(3 * SECOND), Report::default(), "phase {phase}");
+            assert_eq!(simulation.run(2 * SECOND + 2).unreachable.len(), 2, "phase {phase}");
+            simulation.run(10 * SECOND);
+            simulation.loss = 0.0;
+            assert_eq!(simulation.run(SECOND), Report::default(), "phase {phase}");
+        }
+    }
+
+    #[test]
+    fn new_peer_is_unreachable_only_after_the_grace_period() {
+        let mut simulation = Simulation::new(1);
+        simulation.loss = 1.0;
+        assert_eq!(simulation.run(11 * SECOND), Report::default());
+        assert!(simulation.run(2 * SECOND).unreachable.contains(&NODE));
+        simulation.schedule.remove(NODE);
+        assert_eq!(simulation.run(1), Report::default());
+    }
+
+    #[test]
+    fn loss_in_both_directions_causes_no_false_alarm() {
+        let mut simulation = Simulation::new(4);
+        simulation.loss = 1.0 - 0.8 * 0.8;
+        for _ in 0..3_600 * SECOND {
+            assert_eq!(simulation.run(1), Report::default());
+        }
+    }
+
+    #[test]
+    fn outage_during_a_search_does_not_reduce_the_mtu() {
+        for phase in 28 * SECOND..34 * SECOND {
+            let mut simulation = Simulation::new(1);
+            simulation.run(phase);
+            simulation.loss = 1.0;
+            simulation.run(3 * SECOND);
+            simulation.loss = 0.0;
+            assert_eq!(simulation.run(20 * SECOND), Report::default(), "phase {phase}");
+        }
+    }
+
+    #[test]
+    fn search_follows_decreases_and_increases_at_any_round_trip_time() {
+        for (round_trip, seconds) in [(0, 42), (3, 90)] {
+            let mut simulation = Simulation::new(1);
+            simulation.in_flight.resize(round_trip, Vec::new());
+            for mtu in [1_250, 1_251, 700, 1_399, 100, 1_400] {
+                simulation.mtu = mtu;
+                let report = simulation.run(seconds * SECOND);
+                let expected = (mtu < NETWORK_MTU).then_some(mtu.max(MIN_MTU));
+                assert_eq!((report.reduced_mtus.get(&NODE).copied(), report.unreachable.len()), (expected, 0));
+            }
+        }
+    }
+
+    #[test]
+    fn idle_peer_gets_one_padded_probe_in_thirty_seconds() {
+        let mut simulation = Simulation::new(1);
+        simulation.run(10 * SECOND);
+        simulation.sent.clear();
+        simulation.run(30 * SECOND);
+        assert_eq!(simulation.sent.len(), 15);
+        simulation.sent.retain(|probe| *probe != Probe::Small);
+        assert_eq!(simulation.sent, [Probe::Padded(NETWORK_MTU)]);
+    }
+
+    #[test]
+    fn large_cluster_is_probed_completely_within_the_budget() {
+        let mut simulation = Simulation::new(300);
+        assert_eq!(simulation.run(60 * SECOND), Report::default());
+        simulation.sent.clear();
+        simulation.run(10 * SECOND);
+        assert_eq!(simulation.sent.len(), 100);
+        simulation.loss = 1.0;
+        assert_eq!(simulation.run(150 * SECOND).unreachable.len(), 300);
+        simulation.loss = 0.0;
+        assert_eq!(simulation.run(31 * SECOND), Report::default());
+    }
+}
