@@ -11,8 +11,16 @@
 //! SIGUSR1 has the same effect as SIGTERM. With `DEAF=1` in the environment, SIGTERM is ignored. A
 //! request for `/slow` takes 1.5 s. For health checks, `greeter --check` exits with 0 if the port
 //! is open, and `greeter --sick` always exits with 1.
+//!
+//! For network tests, the response to `/source`, and to the datagram `source`, is the client's IP
+//! address. The response to `/large` has a megabyte. A datagram that starts with `log ` is printed.
+//! The binary is also a client of port 5000:
+//!
+//! - `greeter --udp HOST TEXT [SOURCE]` sends a datagram from `SOURCE` and prints the response.
+//! - `greeter --load HOST` resolves `HOST` and sends a request on a new connection, about 30 times
+//!   per second. It prints one line per request, which starts with `FAILED` after an error.
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -35,12 +43,43 @@ extern "C" fn exit_immediately(_: i32) {
     std::process::exit(0);
 }
 
+fn send_datagram(host: &str, text: &str, source: &str) -> std::io::Result<String> {
+    let socket = UdpSocket::bind((source, 0))?;
+    socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+    socket.connect((host, 5000))?;
+    socket.send(text.as_bytes())?;
+    let mut buffer = [0; 4096];
+    let count = socket.recv(&mut buffer)?;
+    Ok(String::from_utf8_lossy(&buffer[..count]).into_owned())
+}
+
+fn send_request(host: &str) -> std::io::Result<String> {
+    let timeout = Duration::from_secs(5);
+    let address = (host, 5000).to_socket_addrs()?.next().ok_or(std::io::ErrorKind::NotFound)?;
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (_, body) = response.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
+    Ok(body.trim().to_owned())
+}
+
 fn main() {
     let version = std::env::args().nth(1).unwrap_or_default();
     let mode = std::env::args().nth(2).unwrap_or_default();
     match (version.as_str(), mode.as_str()) {
         ("--check", _) => std::process::exit(i32::from(TcpStream::connect("127.0.0.1:5000").is_err())),
         ("--sick", _) | (_, "crash") => std::process::exit(1),
+        ("--udp", host) => {
+            let text = std::env::args().nth(3).unwrap_or_default();
+            let source = std::env::args().nth(4).unwrap_or("0.0.0.0".to_owned());
+            return println!("{}", send_datagram(host, &text, &source).unwrap().trim());
+        }
+        ("--load", host) => loop {
+            println!("{}", send_request(host).unwrap_or_else(|error| format!("FAILED: {error}")));
+            std::thread::sleep(Duration::from_millis(30));
+        },
         _ => {}
     }
     let stop_handler = if mode == "exit" { exit_immediately as extern "C" fn(i32) } else { stop_gracefully } as usize;
@@ -73,7 +112,13 @@ fn main() {
     let body = format!("Hello from greeter {version} {}{suffix}\n", host.trim());
     let response = body.clone();
     std::thread::spawn(move || {
-        while let Ok((_, from)) = socket.recv_from(&mut [0; 4096]) {
+        let mut buffer = [0; 4096];
+        while let Ok((count, from)) = socket.recv_from(&mut buffer) {
+            let text = String::from_utf8_lossy(&buffer[..count]);
+            if text.starts_with("log ") {
+                println!("{text}");
+            }
+            let response = if text == "source" { from.ip().to_string() } else { response.clone() };
             let _ = socket.send_to(response.as_bytes(), from);
         }
     });
@@ -87,6 +132,11 @@ fn main() {
                 if buffer[..count].starts_with(b"GET /slow ") {
                     std::thread::sleep(Duration::from_millis(1_500));
                 }
+                let body = match buffer[..count].split(|byte| *byte == b' ').nth(1) {
+                    Some(b"/source") => stream.peer_addr().map(|from| from.ip().to_string()).unwrap_or_default(),
+                    Some(b"/large") => "x".repeat(1_000_000),
+                    _ => body.clone(),
+                };
                 // Close the connection if the client requested it or the server is shutting down.
                 let close_requested = String::from_utf8_lossy(&buffer[..count]).contains("\r\nConnection: close\r\n");
                 let last = close_requested || STOPPING.load(Ordering::SeqCst);

@@ -1,7 +1,7 @@
 //! Control of the lab's agents, of the `peer` client, and of each node's simulated power supply.
 
 use super::http::request;
-use super::process::{kill, running_pid, search_path, sh, write_pid_file};
+use super::process::{kill, running_pid, search_path, sh, shell, write_pid_file};
 use super::wait_until;
 use super::{Lab, STARTUP_TIMEOUT, address, namespace};
 use anyhow::{Context, Result, bail, ensure};
@@ -109,7 +109,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Sends SIGKILL to the agent and waits for it to exit. The engine keeps running.
+    /// Sends SIGKILL to the agent and waits for it to exit. The engine and the network daemon keep
+    /// running.
     pub fn kill_agent(&self, node: usize) -> Result<()> {
         kill(&self.agent_pid_file(node), "KILL").with_context(|| format!("the agent of node {node}"))
     }
@@ -135,13 +136,38 @@ impl Lab {
         self.node_dir(node).join("peer.log")
     }
 
-    /// Simulates a power cut: takes the link down and kills the agent, the engine and the
-    /// containers.
+    /// Returns the pid of the node's network daemon (`peer net`), if it is running. The daemon
+    /// detaches from the agent, so the lab finds it by its network namespace.
+    pub fn network_daemon_pid(&self, node: usize) -> Option<u32> {
+        let output = shell(&format!("ip netns pids {}", namespace(node))).ok()?;
+        let is_daemon = |pid: &u32| {
+            let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            arguments.split(|byte| *byte == 0).nth(1) == Some(b"net")
+        };
+        String::from_utf8_lossy(&output.stdout).lines().filter_map(|line| line.parse().ok()).find(is_daemon)
+    }
+
+    /// Sends SIGKILL to the node's network daemon, if it is running, and waits for it to exit. A
+    /// running agent then starts a new daemon.
+    pub fn kill_network_daemon(&self, node: usize) -> Result<()> {
+        let Some(pid) = self.network_daemon_pid(node) else { return Ok(()) };
+        sh(&format!("kill -KILL {pid}"))?;
+        wait_until(&format!("process {pid} has exited"), STARTUP_TIMEOUT, || self.network_daemon_pid(node) != Some(pid))
+    }
+
+    /// Returns the pids of the node's agent and network daemon, if they are running.
+    pub(super) fn peer_pids(&self, node: usize) -> Vec<u32> {
+        running_pid(&self.agent_pid_file(node)).into_iter().chain(self.network_daemon_pid(node)).collect()
+    }
+
+    /// Simulates a power cut: takes the link down and kills the agent, the network daemon, the
+    /// engine and the containers.
     pub fn power_off(&self, node: usize) -> Result<()> {
         self.set_link(node, false)?;
         if running_pid(&self.agent_pid_file(node)).is_some() {
             self.kill_agent(node)?;
         }
+        self.kill_network_daemon(node)?;
         self.kill_engine(node)
     }
 

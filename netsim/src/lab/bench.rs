@@ -242,14 +242,17 @@ fn list_containers(lab: &Lab, node: usize, path: &str) -> Result<Vec<String>> {
 }
 
 fn measure_idle(lab: &Lab, wall: Duration) -> Result<IdleUsage> {
-    let agent = lab.agent_pid(1)?;
+    // The figures for the agent include the network daemon.
+    let pids = lab.peer_pids(1);
+    let peer_cpu_s = || pids.iter().map(|pid| cpu_s(*pid)).sum::<Result<f64>>();
+    let peer_memory_kib = |key| pids.iter().map(|pid| memory_kib(*pid, key)).sum::<Result<u64>>();
     let engine = dockerd_pid(lab, 1)?;
     thread::sleep(WARM_UP);
-    let (started_at, agent_before, engine_before) = (Instant::now(), cpu_s(agent)?, cpu_s(engine)?);
+    let (started_at, agent_before, engine_before) = (Instant::now(), peer_cpu_s()?, cpu_s(engine)?);
     thread::sleep(wall);
     let wall_s = started_at.elapsed().as_secs_f64();
-    let (agent_cpu_s, engine_cpu_s) = (cpu_s(agent)? - agent_before, cpu_s(engine)? - engine_before);
-    let (rss_kib, pss_kib) = (memory_kib(agent, "Rss")?, memory_kib(agent, "Pss")?);
+    let (agent_cpu_s, engine_cpu_s) = (peer_cpu_s()? - agent_before, cpu_s(engine)? - engine_before);
+    let (rss_kib, pss_kib) = (peer_memory_kib("Rss")?, peer_memory_kib("Pss")?);
     lab.stop_agent(1)?;
     let before = cpu_s(engine)?;
     thread::sleep(wall);

@@ -27,6 +27,11 @@ pub fn image(tag: &str) -> String {
     format!("{SUBNET}.254:{PORT}/greeter:{tag}")
 }
 
+/// Returns the full name of an image with busybox's commands. Its default command is the greeter.
+pub fn busybox_image() -> String {
+    format!("{SUBNET}.254:{PORT}/busybox:1")
+}
+
 /// Starts the registry and waits until it responds. Its pid is saved in the lab's directory,
 /// because the registry may outlive this process.
 pub fn start_registry(lab: &Lab) -> Result<()> {
@@ -79,6 +84,13 @@ pub fn build_and_push(lab: &Lab) -> Result<()> {
         let image = image(tag);
         lab.sh(&format!("DOCKER_BUILDKIT=0 {docker} build -q -t {image} {context_dir} && {docker} push -q {image}"))?;
     }
+    let busybox = busybox_image();
+    lab.sh(&format!(
+        "set -e -o pipefail; cd {context_dir}; mkdir -p root/bin; mkdir -m 1777 root/tmp; cp greeter root; \
+         cp $(command -v busybox) root/bin; \
+         busybox --list | grep -vx busybox | xargs -I NAME busybox ln -s busybox root/bin/NAME; \
+         tar -C root -c . | {docker} import -c 'CMD [\"/greeter\", \"1\"]' - {busybox}; {docker} push -q {busybox}"
+    ))?;
     remove_from_engines(lab)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each node has its own network, mount, pid and UTS namespaces, a `dockerd` and a peer agent. A
 //! bridge connects the nodes and an image registry. Nodes are numbered from 1. The lab needs root,
-//! `dockerd`, `docker-registry`, `ip`, `iptables`, `nft` and `tini`.
+//! `dockerd`, `docker-registry`, `ip`, `iptables`, `nft`, `tini` and a static `busybox`.
 //!
 //! The lab never modifies a resource that it did not create, and it leaves nothing behind:
 //!
@@ -35,7 +35,7 @@ mod teardown;
 mod wait;
 mod watchdog;
 
-pub use images::image;
+pub use images::{busybox_image, image};
 pub use wait::wait_until;
 
 use anyhow::{Result, bail, ensure};
@@ -117,10 +117,11 @@ impl Lab {
             "docker-registry",
             "rustc",
         ];
-        tools
-            .iter()
-            .find(|tool| !sh_ok(&format!("command -v {tool} >/dev/null")))
-            .map(|tool| format!("{tool} is not installed"))
+        if let Some(tool) = tools.iter().find(|tool| !sh_ok(&format!("command -v {tool} >/dev/null"))) {
+            return Some(format!("{tool} is not installed"));
+        }
+        let is_static = sh_ok("path=$(command -v busybox) && ! ldd $path");
+        (!is_static).then(|| "a statically linked busybox is not installed".to_owned())
     }
 
     /// Starts a lab with default agent options.

@@ -232,6 +232,29 @@ impl Cluster {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Runs a shell script in a container of the busybox image.
+    pub fn try_exec(&self, node: usize, container: &str, script: &str) -> Output {
+        self.lab.exec(node, &["docker", "exec", container, "sh", "-c", script].map(str::to_owned)).unwrap()
+    }
+
+    /// Like `try_exec`, but returns stdout and panics if the script fails.
+    #[track_caller]
+    pub fn exec(&self, node: usize, container: &str, script: &str) -> String {
+        let output = self.try_exec(node, container, script);
+        assert!(output.status.success(), "`{script}` in a container on node {node}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// Waits until a container of `service` runs on `node`, and returns its id.
+    pub fn wait_container(&self, node: usize, service: &str) -> String {
+        let mut found = None;
+        self.wait_until(node, &format!("a container of {service} runs on node {node}"), || {
+            found = self.containers(node, service).pop_first();
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
     /// Tears down the lab and checks that it left nothing behind.
     pub fn tear_down(mut self) {
         self.lab.down().unwrap();

@@ -138,6 +138,7 @@ fn reset_node(lab: &Lab, node: usize) -> Result<()> {
     if lab.is_agent_running(node) {
         lab.kill_agent(node)?;
     }
+    lab.kill_network_daemon(node)?;
     let node_dir = lab.node_dir(node).display().to_string();
     sh(&format!("rm -rf {node_dir}/peer {node_dir}/peer.sock"))?;
     // Ignore failure: the table exists only if an agent left it behind.

@@ -104,6 +104,7 @@ fn kill_node(lab: &Lab, node: usize) -> Result<()> {
     if lab.is_agent_running(node) {
         lab.kill_agent(node)?;
     }
+    lab.kill_network_daemon(node)?;
     lab.kill_engine(node)
 }
 

@@ -107,7 +107,7 @@ pub fn requests(cluster: &Cluster) -> Result<Vec<Sample>> {
     ])
 }
 
-/// Combined resource use of a node's engine and agent.
+/// Combined resource use of a node's engine, agent and network daemon.
 #[derive(Clone, Copy)]
 struct ResourceUsage {
     rss_mb: f64,
@@ -116,9 +116,8 @@ struct ResourceUsage {
 }
 
 fn resource_usage(lab: &Lab, node: usize) -> Result<ResourceUsage> {
-    let agent = lab.is_agent_running(node).then(|| lab.agent_pid(node)).transpose()?;
     let mut sum = ResourceUsage { rss_mb: 0.0, cpu_s: 0.0, bytes: lab.link_bytes(node)? };
-    for pid in [Some(dockerd_pid(lab, node)?), agent].into_iter().flatten() {
+    for pid in lab.peer_pids(node).into_iter().chain([dockerd_pid(lab, node)?]) {
         sum.rss_mb += memory_kib(pid, "Rss")? as f64 * 1024.0 / 1e6;
         sum.cpu_s += cpu_s(pid)?;
     }
