@@ -1,19 +1,45 @@
 //! The WireGuard or VXLAN tunnel between nodes.
+//!
+//! The tunnel's device is in the router's network namespace, and its UDP socket is in the host's.
+//! The socket has a private port, which nftables rules map to the agent's port. WireGuard runs in
+//! the kernel if the kernel supports it, and otherwise on threads of this process.
+//!
+//! Every part caches what it has installed and applies only the difference to the desired state.
+//! After an error or a restart it first reloads that cache from the kernel.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
+mod kernel;
+mod link;
+mod port_sharing;
+mod routes;
+mod userspace;
+mod vxlan;
+
 use ipnet::Ipv4Net;
+use kernel::KernelWireGuard;
+use link::Links;
 use peer_linux::namespace::Namespace;
 use peer_model::ids::NodeId;
 use peer_model::network::PublicKey;
 use peer_network::table::{Peer, Transport};
+use port_sharing::PortSharing;
+use routes::{Route, Routes};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
+use userspace::UserspaceWireGuard;
+use vxlan::Vxlan;
 
 /// Name of the tunnel device in the router's namespace.
 pub const DEVICE: &str = "tunnel";
+
+/// How many peers and routes one call of [`Tunnel::repair`] reads from the kernel on average. A
+/// larger table is read only on some calls.
+const ENTRIES_PER_REPAIR: usize = 500;
+/// How often a node behind NAT sends a packet to each idle peer, in seconds.
+const NAT_KEEPALIVE_S: u16 = 25;
 
 /// A WireGuard private key.
 #[derive(Clone)]
@@ -42,6 +68,18 @@ pub struct TunnelConfig {
     pub router: Namespace,
 }
 
+impl TunnelConfig {
+    /// Returns true if the advertised address does not belong to the calling thread's namespace.
+    fn is_behind_nat(&self) -> bool {
+        UdpSocket::bind((self.advertise.ip(), 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+    }
+
+    /// Returns the interval of WireGuard's persistent keepalive in seconds, if this node needs one.
+    fn keepalive_s(&self) -> Option<u16> {
+        self.is_behind_nat().then_some(NAT_KEEPALIVE_S)
+    }
+}
+
 /// A batch of changes. A value of `None` removes the entry.
 #[derive(Debug, Default)]
 pub struct TunnelChanges {
@@ -53,35 +91,246 @@ pub struct TunnelChanges {
     pub mtus: BTreeMap<NodeId, Option<u16>>,
 }
 
+/// The sum of all [`TunnelChanges`].
+#[derive(Default)]
+struct DesiredState {
+    peers: BTreeMap<NodeId, Peer>,
+    routes: BTreeMap<Ipv4Net, NodeId>,
+    mtus: BTreeMap<NodeId, u16>,
+}
+
+impl DesiredState {
+    fn apply(&mut self, changes: TunnelChanges) {
+        fn merge<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: impl IntoIterator<Item = (K, Option<V>)>) {
+            for (key, value) in changes {
+                match value {
+                    Some(value) => map.insert(key, value),
+                    None => map.remove(&key),
+                };
+            }
+        }
+        let normalize = |peer: Peer| Peer { endpoint: canonical(peer.endpoint), ..peer };
+        merge(&mut self.peers, changes.peers.into_iter().map(|(node, peer)| (node, peer.map(normalize))));
+        merge(&mut self.routes, changes.routes.into_iter().map(|(prefix, node)| (prefix.trunc(), node)));
+        merge(&mut self.mtus, changes.mtus);
+    }
+
+    /// Iterates over the peers, with those that are down first. A reinstalled node can share an
+    /// address or a key with its former identity. In a map built in this order, the live one wins.
+    fn peers_down_first(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+        let select = |is_down| self.peers.iter().filter(move |(_, peer)| peer.is_down == is_down);
+        select(true).chain(select(false)).map(|(node, peer)| (*node, peer))
+    }
+
+    /// Iterates over the routes whose node is a peer.
+    fn active_routes(&self) -> impl Iterator<Item = (Ipv4Net, NodeId, &Peer)> {
+        self.routes.iter().filter_map(|(prefix, node)| Some((*prefix, *node, self.peers.get(node)?)))
+    }
+
+    /// Returns the WireGuard key that may send from and receive for each prefix.
+    fn allowed_ips(&self) -> BTreeMap<Ipv4Net, PublicKey> {
+        self.active_routes().map(|(prefix, _, peer)| (prefix, peer.public_key)).collect()
+    }
+}
+
+/// The implementation behind the device.
+enum Backend {
+    Kernel(KernelWireGuard),
+    Userspace(UserspaceWireGuard),
+    Vxlan(Vxlan),
+}
+
+/// The tunnel device in the router's namespace.
+struct Device {
+    index: u32,
+    backend: Backend,
+}
+
+impl Device {
+    /// Adopts the existing device if it suits `config`, and otherwise replaces it.
+    async fn open(config: &TunnelConfig, links: &Links) -> io::Result<Self> {
+        let backend = match config.transport {
+            Transport::Vxlan => Backend::Vxlan(Vxlan::open(config, links).await?),
+            Transport::WireGuard => match KernelWireGuard::open(config, links).await? {
+                Some(kernel) => Backend::Kernel(kernel),
+                None => Backend::Userspace(UserspaceWireGuard::open(config, links).await?),
+            },
+        };
+        Ok(Self { index: links.require().await?.index, backend })
+    }
+
+    fn has_failed(&self) -> bool {
+        matches!(&self.backend, Backend::Userspace(userspace) if userspace.has_failed())
+    }
+}
+
 /// The tunnel device with its peers, its routes in the router, and the host's port sharing rules.
 /// Dropping it leaves all kernel state in place for the next daemon.
-pub struct Tunnel {}
+pub struct Tunnel {
+    config: TunnelConfig,
+    desired: DesiredState,
+    links: Links,
+    port_sharing: PortSharing,
+    routes: Routes,
+    /// `None` if the device was lost and could not be created again yet.
+    device: Option<Device>,
+    /// True if the caches may differ from the kernel's state.
+    needs_reload: bool,
+    repairs_since_reload: usize,
+}
 
 impl Tunnel {
     /// Creates the tunnel, or adopts an existing one without interrupting it, and makes its state
     /// equal to `initial`. Replaces a tunnel of another transport.
-    pub async fn open(_config: TunnelConfig, _initial: TunnelChanges) -> io::Result<Self> {
-        todo!()
+    ///
+    /// # Errors
+    /// Fails without `CAP_NET_ADMIN` or `nft`, or if the kernel lacks the device type.
+    pub async fn open(config: TunnelConfig, initial: TunnelChanges) -> io::Result<Self> {
+        let links = Links::open(&config.router)?;
+        let mut tunnel = Self {
+            routes: Routes::new(links.router.clone()),
+            port_sharing: PortSharing::open()?,
+            config: TunnelConfig { advertise: canonical(config.advertise), ..config },
+            desired: DesiredState::default(),
+            links,
+            device: None,
+            needs_reload: true,
+            repairs_since_reload: 0,
+        };
+        tunnel.apply(initial).await?;
+        Ok(tunnel)
     }
 
-    /// Applies changes. After an error, [`Tunnel::repair`] completes them.
-    pub async fn apply(&mut self, _changes: TunnelChanges) -> io::Result<()> {
-        todo!()
+    /// Applies changes.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a change. The changes are kept, and [`Tunnel::repair`] completes
+    /// them.
+    pub async fn apply(&mut self, changes: TunnelChanges) -> io::Result<()> {
+        self.desired.apply(changes);
+        self.reconcile().await
     }
 
     /// Restores whatever another program has changed or removed. It is cheap if nothing was.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects a change. The next call tries again.
     pub async fn repair(&mut self) -> io::Result<()> {
-        todo!()
+        let link = self.links.find().await?;
+        self.device.take_if(|device| device.has_failed() || link.as_ref().is_none_or(|l| l.index != device.index));
+        self.repairs_since_reload += 1;
+        let entries = self.desired.peers.len() + self.desired.routes.len();
+        self.needs_reload |= self.device.is_none()
+            || link.is_none_or(|link| !link.is_ready)
+            || self.repairs_since_reload * ENTRIES_PER_REPAIR >= entries;
+        self.needs_reload |= !self.port_sharing.verify().await;
+        if self.needs_reload { self.reconcile().await } else { Ok(()) }
     }
 
     /// Returns `wireguard`, `wireguard-userspace` or `vxlan`.
     pub fn kind(&self) -> &'static str {
-        todo!()
+        match (self.config.transport, &self.device) {
+            (Transport::Vxlan, _) => "vxlan",
+            (_, Some(Device { backend: Backend::Userspace(_), .. })) => "wireguard-userspace",
+            _ => "wireguard",
+        }
     }
 
     /// Removes the port sharing rules from the caller's namespace. The device disappears with the
     /// router's namespace.
+    ///
+    /// # Errors
+    /// Fails if `nft` fails. It is not an error if there are no rules.
     pub async fn uninstall() -> io::Result<()> {
-        todo!()
+        port_sharing::uninstall().await
+    }
+
+    async fn reconcile(&mut self) -> io::Result<()> {
+        // The flag stays set if this function fails or is cancelled.
+        let reload = std::mem::replace(&mut self.needs_reload, true);
+        let Device { index, backend } = match &mut self.device {
+            Some(device) => device,
+            empty => empty.insert(Device::open(&self.config, &self.links).await?),
+        };
+        let (desired, port) = (&self.desired, self.config.listen.port());
+        if reload {
+            self.repairs_since_reload = 0;
+        }
+        // A failure of `nft` must not delay the removal of a peer, so it is reported last.
+        let rules = match backend {
+            Backend::Kernel(kernel) => {
+                if reload {
+                    self.links.bring_up().await?;
+                    kernel.reload(desired).await?;
+                }
+                let rules = self.port_sharing.install(port_sharing::wireguard_rules(port, kernel.port())).await;
+                kernel.update(desired).await?;
+                if matches!(rules, Ok(true)) {
+                    kernel.announce().await?;
+                }
+                rules
+            }
+            Backend::Userspace(userspace) => {
+                userspace.update(desired);
+                let rules = self.port_sharing.install(port_sharing::wireguard_rules(port, userspace.port())).await;
+                if reload {
+                    self.links.bring_up().await?;
+                }
+                if matches!(rules, Ok(true)) {
+                    userspace.announce();
+                }
+                if rules.is_ok() {
+                    userspace.start()?;
+                }
+                rules
+            }
+            Backend::Vxlan(vxlan) => {
+                // The rules are the only access control, so the socket must not open without them.
+                let members = desired.peers.values().filter_map(vxlan::next_hop).collect();
+                self.port_sharing.install(port_sharing::vxlan_rules(port, vxlan.port(), &members)).await?;
+                if reload {
+                    vxlan.bring_up(&self.links).await?;
+                    vxlan.reload().await?;
+                }
+                vxlan.update(desired).await?;
+                Ok(false)
+            }
+        };
+        if reload {
+            self.routes.reload(*index).await?;
+        }
+        let routes = desired.active_routes().filter_map(|(prefix, node, peer)| {
+            let gateway = if self.config.transport == Transport::Vxlan { Some(vxlan::next_hop(peer)?) } else { None };
+            Some((prefix, Route { gateway, mtu: desired.mtus.get(&node).copied().map(u32::from) }))
+        });
+        let routes = routes.collect();
+        self.routes.update(*index, routes).await?;
+        rules?;
+        self.needs_reload = false;
+        Ok(())
     }
 }
+
+/// Converts an IPv4-mapped IPv6 address to IPv4.
+fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
+/// Returns the keys of `old` that `new` lacks.
+fn removed<K: Ord + Copy, V>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<K> {
+    old.keys().filter(|key| !new.contains_key(key)).copied().collect()
+}
+
+/// Returns the entries of `new` that `old` lacks or has with another value.
+fn changed<K: Ord + Copy, V: PartialEq + Copy>(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Vec<(K, V)> {
+    new.iter().filter(|(key, value)| old.get(key) != Some(value)).map(|(key, value)| (*key, *value)).collect()
+}
+
+/// Prefixes an error with the action that failed, and keeps its kind.
+fn context(action: &str, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot {action}: {error}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,133 @@
+//! The host's nftables rules that let the tunnel share the agent's UDP port.
+//!
+//! The first bytes of a datagram identify its protocol. QUIC always sets the bit `0x40` of the
+//! first byte, and WireGuard and VXLAN never do. The rules rewrite ports statelessly: after the
+//! host's firewall on input, and before connection tracking on output. Both therefore see only the
+//! agent's port. Other datagrams still go to that port, so it looks closed while no agent runs.
+
+use crate::vxlan::VNI;
+use peer_linux::namespace::Namespace;
+use peer_linux::netlink::Netlink;
+use peer_linux::tool::{self, ToolError};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::Ipv4Addr;
+
+const TABLE: &str = "inet peer-tunnel";
+
+/// Returns the rules that map `shared_port` to WireGuard's `private_port`.
+pub fn wireguard_rules(shared_port: u16, private_port: u16) -> String {
+    let is_wireguard = "@th,64,32 { 0x01000000, 0x02000000, 0x03000000, 0x04000000 }";
+    format!(
+        "chain input {{
+            type filter hook input priority 200
+            udp dport {private_port} drop
+            udp dport {shared_port} {is_wireguard} udp dport set {private_port}
+        }}
+        chain output {{
+            type filter hook output priority raw
+            udp sport {private_port} {is_wireguard} udp sport set {shared_port}
+        }}"
+    )
+}
+
+/// Returns the rules that map `shared_port` to VXLAN's `private_port`, for `members` only.
+///
+/// A container could otherwise use a member's address in two ways. It could forge that address
+/// towards its own host, which the reverse path check prevents. It could also send to another host
+/// and be masqueraded, so no packet with the tunnel's header is forwarded.
+pub fn vxlan_rules(shared_port: u16, private_port: u16, members: &BTreeSet<Ipv4Addr>) -> String {
+    let is_vxlan = format!("@th,64,32 0x08000000 @th,96,24 {VNI:#x}");
+    let members: Vec<_> = members.iter().map(Ipv4Addr::to_string).collect();
+    let elements = if members.is_empty() { String::new() } else { format!("elements = {{ {} }}", members.join(", ")) };
+    format!(
+        "set members {{
+            type ipv4_addr
+            {elements}
+        }}
+        chain prerouting {{
+            type filter hook prerouting priority raw
+            meta l4proto udp {is_vxlan} fib saddr . iif oif missing drop
+        }}
+        chain input {{
+            type filter hook input priority 200
+            meta nfproto ipv4 udp dport {private_port} drop
+            udp dport {shared_port} {is_vxlan} ip saddr @members udp dport set {private_port} accept
+            udp dport {shared_port} {is_vxlan} drop
+        }}
+        chain forward {{
+            type filter hook forward priority raw
+            meta l4proto udp {is_vxlan} drop
+        }}"
+    )
+}
+
+/// The table in the host's namespace.
+pub struct PortSharing {
+    host: Namespace,
+    netlink: Netlink,
+    installed: Option<InstalledTable>,
+}
+
+struct InstalledTable {
+    rules: String,
+    /// The output of `nft list table` right after the installation.
+    listing: String,
+    /// The nftables generation at which the table was last known to be intact.
+    generation: Option<u32>,
+}
+
+impl PortSharing {
+    /// Prepares to manage the table in the calling thread's namespace.
+    pub fn open() -> io::Result<Self> {
+        Ok(Self { host: Namespace::current()?, netlink: Netlink::open()?, installed: None })
+    }
+
+    /// Replaces the table's content atomically, unless it is already `rules`. Returns true if it
+    /// was replaced.
+    pub async fn install(&mut self, rules: String) -> io::Result<bool> {
+        if self.installed.as_ref().is_some_and(|table| table.rules == rules) {
+            return Ok(false);
+        }
+        self.installed = None;
+        let script = format!("{}table {TABLE} {{\n{rules}\n}}\n", delete_script());
+        tool::run_in(Some(&self.host), "nft", &["-f", "-"], &script).await.map_err(failed)?;
+        let generation = self.netlink.generation().ok();
+        let listing = list(&self.host).await.map_err(failed)?;
+        self.installed = Some(InstalledTable { rules, listing, generation });
+        Ok(true)
+    }
+
+    /// Returns true if the table is intact. Otherwise the next [`Self::install`] replaces it. Runs
+    /// `nft` only if some rule in the namespace has changed.
+    pub async fn verify(&mut self) -> bool {
+        let Some(table) = &mut self.installed else { return false };
+        let generation = self.netlink.generation().ok();
+        let is_unchanged = generation.is_some() && generation == table.generation;
+        if is_unchanged || list(&self.host).await.is_ok_and(|listing| listing == table.listing) {
+            table.generation = generation;
+            return true;
+        }
+        tracing::warn!("another program changed the nftables table {TABLE}; restoring it");
+        self.installed = None;
+        false
+    }
+}
+
+/// Deletes the table from the calling thread's namespace, if it exists.
+pub async fn uninstall() -> io::Result<()> {
+    tool::run("nft", &["-f", "-"], &delete_script()).await.map(drop).map_err(failed)
+}
+
+async fn list(host: &Namespace) -> Result<String, ToolError> {
+    tool::run_in(Some(host), "nft", &[&format!("list table {TABLE}")], "").await
+}
+
+/// Returns a script that deletes the table. It adds the table first, so it cannot fail.
+fn delete_script() -> String {
+    format!("add table {TABLE}\ndelete table {TABLE}\n")
+}
+
+fn failed(error: ToolError) -> io::Error {
+    io::Error::other(format!("cannot change the nftables table {TABLE}: {error}"))
+}

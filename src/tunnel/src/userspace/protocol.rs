@@ -1,0 +1,287 @@
+//! The state of the userspace tunnel: peers, sessions and cryptokey routing. It performs no I/O.
+//!
+//! gotatun implements the cryptography and the timers of one session. A session takes several
+//! kilobytes, so it exists only while its peer is in use.
+
+use super::handshake_limiter::{HandshakeLimiter, Verdict};
+use crate::PrivateKey;
+use gotatun::noise::handshake::parse_handshake_anon;
+use gotatun::noise::index_table::IndexTable;
+use gotatun::noise::{TimerParams, Tunn, TunnResult};
+use gotatun::packet::{Packet, WgKind};
+use gotatun::x25519;
+use ipnet::Ipv4Net;
+use peer_model::network::{NETWORK_MTU, PublicKey};
+use peer_network::table::Peer;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+/// The maximum number of packets that wait for the handshake with one peer.
+const MAX_QUEUED_PER_PEER: usize = 128;
+/// The maximum number of packets that wait for any handshake.
+const MAX_QUEUED: usize = 2_048;
+/// The maximum number of handshakes that start at once. After a restart, further peers get one
+/// when their first packet arrives.
+const MAX_HANDSHAKE_BURST: usize = 128;
+/// When an unanswered handshake is repeated. The standard 5 s would stall the first connections to
+/// a node that receives this node's key a moment later.
+const HANDSHAKE_RETRY: RangeInclusive<Duration> = Duration::from_millis(700)..=Duration::from_millis(1_300);
+/// WireGuard pads packets to a multiple of this size.
+const PADDING_BYTES: usize = 16;
+const IPV4_HEADER_BYTES: usize = 20;
+
+/// Datagrams to send, each with its destination.
+pub type Datagrams = Vec<(SocketAddr, Packet)>;
+
+/// The WireGuard state of this node.
+pub struct Protocol {
+    private_key: x25519::StaticSecret,
+    public_key: x25519::PublicKey,
+    keepalive_s: Option<u16>,
+    peers: BTreeMap<PublicKey, Peer>,
+    by_endpoint: BTreeMap<SocketAddr, PublicKey>,
+    allowed_ips: BTreeMap<Ipv4Net, PublicKey>,
+    sessions: BTreeMap<PublicKey, Box<Session>>,
+    index_table: IndexTable,
+    /// The peer for each index that this node has put into a handshake message.
+    by_index: BTreeMap<u32, PublicKey>,
+    limiter: HandshakeLimiter,
+    /// An upper bound for the number of queued packets. The timers make it exact.
+    queued: usize,
+}
+
+struct Session {
+    noise: Tunn,
+    /// The source of the last authenticated packet. Behind NAT it differs from the peer's endpoint.
+    learned_endpoint: SocketAddr,
+    /// Packets that wait for the handshake.
+    queue: VecDeque<Packet>,
+}
+
+impl Protocol {
+    /// Creates the state without peers. With `keepalive_s`, it stays connected to every live peer.
+    pub fn new(private_key: &PrivateKey, keepalive_s: Option<u16>) -> Self {
+        let public_key = private_key.public_key().into();
+        Self {
+            private_key: private_key.0.into(),
+            public_key,
+            keepalive_s,
+            peers: BTreeMap::new(),
+            by_endpoint: BTreeMap::new(),
+            allowed_ips: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            index_table: IndexTable::from_os_rng(),
+            by_index: BTreeMap::new(),
+            limiter: HandshakeLimiter::new(&public_key, Instant::now()),
+            queued: 0,
+        }
+    }
+
+    /// Replaces the peers and their prefixes. Ends the sessions of removed peers.
+    pub fn configure(&mut self, peers: &BTreeMap<PublicKey, Peer>, allowed_ips: BTreeMap<Ipv4Net, PublicKey>) {
+        self.allowed_ips = allowed_ips;
+        if self.peers == *peers {
+            return;
+        }
+        self.sessions.retain(|key, session| {
+            let (Some(old), Some(new)) = (self.peers.get(key), peers.get(key)) else { return false };
+            if old.endpoint != new.endpoint {
+                session.learned_endpoint = new.endpoint;
+            }
+            true
+        });
+        self.peers.clone_from(peers);
+        let (down, live): (Vec<&Peer>, _) = peers.values().partition(|peer| peer.is_down);
+        self.by_endpoint = down.into_iter().chain(live).map(|peer| (peer.endpoint, peer.public_key)).collect();
+    }
+
+    /// Encrypts an IP packet for the peer that has its destination. Queues it if there is no
+    /// session yet, and drops it if there is no such peer.
+    pub fn encrypt(&mut self, packet: &[u8], datagrams: &mut Datagrams) {
+        let Some(key) = Ipv4Header::parse(packet).and_then(|header| self.owner(header.destination)) else { return };
+        let mut padded = Packet::copy_from(packet);
+        let padded_len = packet.len().next_multiple_of(PADDING_BYTES).min(NETWORK_MTU.into());
+        padded.buf_mut().resize(padded_len.max(packet.len()), 0);
+        let has_room = self.queued < MAX_QUEUED;
+        let Some(session) = self.session(key) else { return };
+        match session.noise.encapsulate_with_session(padded) {
+            Ok(datagram) => datagrams.push((session.learned_endpoint, datagram.into_bytes())),
+            Err(padded) => {
+                // Replacing the oldest packet leaves each peer at least one.
+                let is_full = !has_room || session.queue.len() >= MAX_QUEUED_PER_PEER;
+                let has_replaced = is_full && session.queue.pop_front().is_some();
+                session.queue.push_back(padded);
+                self.queued += usize::from(!has_replaced);
+                self.initiate(key, datagrams);
+            }
+        }
+    }
+
+    /// Processes a datagram. Returns the IP packet in it, if the packet is authentic and its source
+    /// address belongs to its sender.
+    pub fn decrypt(&mut self, from: SocketAddr, datagram: &[u8], datagrams: &mut Datagrams) -> Option<Packet> {
+        let message = self.admit(from, datagram, datagrams)?;
+        let key = self.identify(from, &message, datagrams)?;
+        // The timestamps that reveal a replayed initiation end with the session, and a cookie reply
+        // does not prove its sender. Neither may change the endpoint.
+        let proves_endpoint = matches!(message, WgKind::Data(_) | WgKind::HandshakeResp(_));
+        let session = self.session(key)?;
+        let result = session.noise.handle_incoming_packet(message);
+        if proves_endpoint && !matches!(result, TunnResult::Err(_)) {
+            session.learned_endpoint = from;
+            while let Some(packet) = session.queue.pop_front() {
+                let datagram = session.noise.encapsulate_with_session(packet).ok();
+                datagrams.extend(datagram.map(|datagram| (from, datagram.into_bytes())));
+            }
+        }
+        match result {
+            TunnResult::WriteToTunnel(mut packet) => {
+                let header = Ipv4Header::parse(&packet)?;
+                packet.truncate(header.total_len);
+                (self.owner(header.source) == Some(key)).then_some(packet)
+            }
+            TunnResult::WriteToNetwork(reply) => {
+                self.send(key, from, reply, datagrams);
+                None
+            }
+            TunnResult::Done | TunnResult::Err(_) => None,
+        }
+    }
+
+    /// Parses a datagram, and applies the rate limit if it is part of a handshake.
+    fn admit(&mut self, from: SocketAddr, datagram: &[u8], datagrams: &mut Datagrams) -> Option<WgKind> {
+        let packet = Packet::copy_from(datagram);
+        // Types 1 and 2 are the initiation and the response.
+        if !matches!(datagram, [1 | 2, ..]) {
+            return packet.try_into_wg().ok();
+        }
+        match self.limiter.check(from, self.by_endpoint.contains_key(&from), packet, Instant::now()) {
+            Verdict::Accept(message) => return Some(message),
+            Verdict::Challenge(reply) => datagrams.push((from, reply.into())),
+            Verdict::Drop => {}
+        }
+        None
+    }
+
+    /// Returns the key that a message claims to be from.
+    fn identify(&mut self, from: SocketAddr, message: &WgKind, datagrams: &mut Datagrams) -> Option<PublicKey> {
+        let index = match message {
+            WgKind::HandshakeInit(initiation) => {
+                let handshake = parse_handshake_anon(&self.private_key, &self.public_key, initiation);
+                return handshake.ok().map(|handshake| handshake.peer_static_public);
+            }
+            WgKind::HandshakeResp(response) => response.receiver_idx,
+            WgKind::CookieReply(reply) => reply.receiver_idx,
+            WgKind::Data(data) => data.header.receiver_idx,
+        };
+        let key = self.by_index.get(&index.get()).copied();
+        // The peer may be using a session of an earlier process. It would notice only after 15 s.
+        if key.is_none()
+            && let Some(&peer) = self.by_endpoint.get(&from)
+            && !self.sessions.contains_key(&peer)
+        {
+            self.initiate(peer, datagrams);
+        }
+        key
+    }
+
+    /// Returns true if [`Self::run_timers`] must be called periodically.
+    pub fn needs_timers(&self) -> bool {
+        !self.sessions.is_empty() || (self.keepalive_s.is_some() && !self.peers.is_empty())
+    }
+
+    /// Sends the handshakes and keepalives that are due, and ends expired sessions.
+    pub fn run_timers(&mut self, datagrams: &mut Datagrams) {
+        let mut due = Vec::new();
+        self.sessions.retain(|key, session| {
+            let result = session.noise.update_timers();
+            result.map(|message| due.extend(message.map(|message| (*key, session.learned_endpoint, message)))).is_ok()
+        });
+        for (key, learned, message) in due {
+            // The learned endpoint may be obsolete, so a handshake also tries the configured one.
+            if let WgKind::HandshakeInit(initiation) = &message
+                && let Some(peer) = self.peers.get(&key).filter(|peer| peer.endpoint != learned)
+            {
+                datagrams.push((peer.endpoint, Packet::copy_from(&**initiation).into_bytes()));
+            }
+            self.send(key, learned, message, datagrams);
+        }
+        if self.keepalive_s.is_some() {
+            self.connect_to_live_peers(datagrams);
+        }
+        self.by_index.retain(|index, _| self.index_table.in_use(*index));
+        self.queued = self.sessions.values().map(|session| session.queue.len()).sum();
+    }
+
+    /// Starts handshakes with a bounded number of the live peers that have no session.
+    pub fn connect_to_live_peers(&mut self, datagrams: &mut Datagrams) {
+        let unconnected = self.peers.iter().filter(|(key, peer)| !peer.is_down && !self.sessions.contains_key(*key));
+        for key in unconnected.map(|(key, _)| *key).take(MAX_HANDSHAKE_BURST).collect::<Vec<_>>() {
+            self.initiate(key, datagrams);
+        }
+    }
+
+    /// Starts a handshake with every peer that has a session.
+    pub fn renew_sessions(&mut self, datagrams: &mut Datagrams) {
+        for key in self.sessions.keys().copied().collect::<Vec<_>>() {
+            self.initiate(key, datagrams);
+        }
+    }
+
+    /// Starts a handshake, unless one is in progress.
+    fn initiate(&mut self, key: PublicKey, datagrams: &mut Datagrams) {
+        let Some(session) = self.session(key) else { return };
+        let endpoint = session.learned_endpoint;
+        if let Some(initiation) = session.noise.format_handshake_initiation(false) {
+            self.send(key, endpoint, initiation.into(), datagrams);
+        }
+    }
+
+    /// Sends a message, and records the index that replies to it will carry.
+    fn send(&mut self, key: PublicKey, to: SocketAddr, message: WgKind, datagrams: &mut Datagrams) {
+        let index = match &message {
+            WgKind::HandshakeInit(initiation) => Some(initiation.sender_idx.get()),
+            WgKind::HandshakeResp(response) => Some(response.sender_idx.get()),
+            WgKind::CookieReply(_) | WgKind::Data(_) => None,
+        };
+        self.by_index.extend(index.map(|index| (index, key)));
+        datagrams.push((to, message.into()));
+    }
+
+    /// Returns the session with a peer, and creates it if needed. Returns `None` for other keys.
+    fn session(&mut self, key: PublicKey) -> Option<&mut Session> {
+        let peer = self.peers.get(&key)?;
+        Some(self.sessions.entry(key).or_insert_with(|| {
+            let (indexes, limiter) = (self.index_table.clone(), self.limiter.for_session());
+            let mut noise = Tunn::new(self.private_key.clone(), key.into(), None, self.keepalive_s, indexes, limiter);
+            noise.dangerously_set_timer_params(TimerParams { rekey_timeout: HANDSHAKE_RETRY, ..Default::default() });
+            Box::new(Session { noise, learned_endpoint: peer.endpoint, queue: VecDeque::new() })
+        }))
+    }
+
+    /// Returns the peer with the longest prefix that contains `address`.
+    fn owner(&self, address: Ipv4Addr) -> Option<PublicKey> {
+        std::iter::successors(Some(Ipv4Net::from(address)), Ipv4Net::supernet)
+            .find_map(|prefix| self.allowed_ips.get(&prefix).copied())
+    }
+}
+
+/// The fields of an IPv4 header that cryptokey routing needs.
+struct Ipv4Header {
+    total_len: usize,
+    source: Ipv4Addr,
+    destination: Ipv4Addr,
+}
+
+impl Ipv4Header {
+    /// Returns `None` unless `packet` starts with a complete IPv4 packet.
+    fn parse(packet: &[u8]) -> Option<Self> {
+        let header: &[u8; IPV4_HEADER_BYTES] = packet.first_chunk()?;
+        let total_len = usize::from(u16::from_be_bytes([header[2], header[3]]));
+        let address = |at: usize| Ipv4Addr::new(header[at], header[at + 1], header[at + 2], header[at + 3]);
+        let is_valid = header[0] >> 4 == 4 && (IPV4_HEADER_BYTES..=packet.len()).contains(&total_len);
+        is_valid.then(|| Self { total_len, source: address(12), destination: address(16) })
+    }
+}
