@@ -10,7 +10,7 @@ use peer_core::io::FirstBoot;
 use peer_identity::data_dir::{ADDR as ADDR_FILE, BOOTSTRAP as BOOTSTRAP_FILE};
 use peer_identity::{DataDir, Identity, Token, random};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::network::NetworkSettings;
+use peer_model::network::{NetworkSettings, NetworkSettingsChange};
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::time::WallTime;
 use peer_model::wire::codec;
@@ -38,6 +38,7 @@ pub(super) struct Bootstrap {
 struct BootstrapFile {
     members: Option<Vec<MemberEntry>>,
     join_secret: String,
+    network_settings: NetworkSettings,
 }
 
 /// Loads the identity from `dir`. If there is none, joins or creates a cluster and saves the new
@@ -61,7 +62,11 @@ pub(super) async fn load_or_create_identity(
     }
     let (identity, bootstrap_file, observed_ip) = match &config.join {
         Some(join) => join_cluster(join, config, now).await?,
-        None => (Identity::new_cluster(now)?, BootstrapFile { members: None, join_secret: random::secret()? }, None),
+        None => {
+            let network_settings = config.network.apply_to(NetworkSettings::default())?;
+            let bootstrap_file = BootstrapFile { members: None, join_secret: random::secret()?, network_settings };
+            (Identity::new_cluster(now)?, bootstrap_file, None)
+        }
     };
     let addr = advertised_address(dir, config, observed_ip).await?;
     dir.write_private(BOOTSTRAP_FILE, &codec::encode(&bootstrap_file))?;
@@ -92,7 +97,7 @@ fn to_first_boot(bootstrap_file: BootstrapFile, config: &AgentConfig) -> FirstBo
     FirstBoot {
         members: bootstrap_file.members,
         join_secret: bootstrap_file.join_secret,
-        network_settings: NetworkSettings::default(),
+        network_settings: bootstrap_file.network_settings,
         availability: config.availability.unwrap_or(Availability::Active),
         labels: config.labels.clone(),
     }
@@ -125,6 +130,29 @@ pub(super) fn ignored_flags_warning(config: &AgentConfig, node_spec: &NodeSpec) 
     let (flags, update, name) = (flags.join(" "), update.join(" "), &config.hostname);
     (!flags.is_empty()).then(|| {
         format!("{flags} applies only at a node's first start and is ignored; to apply it, run: peer node update {update} {name}")
+    })
+}
+
+/// Returns a warning about the network flags that differ from the cluster's `settings`, or about
+/// all of them if those are not known yet. These flags apply only to a new cluster.
+pub(super) fn ignored_network_flags_warning(
+    requested: &NetworkSettingsChange,
+    settings: Option<&NetworkSettings>,
+) -> Option<String> {
+    let mut flags = Vec::new();
+    if requested.address_pools.as_ref() != settings.map(|settings| &settings.address_pools) {
+        flags.extend(requested.address_pools.iter().flatten().map(|pool| format!("--default-addr-pool {pool}")));
+    }
+    if requested.subnet_prefix_len != settings.map(|settings| settings.subnet_prefix_len) {
+        flags.extend(requested.subnet_prefix_len.map(|length| format!("--default-addr-pool-mask-length {length}")));
+    }
+    if requested.encrypted != settings.map(|settings| settings.encrypted) {
+        flags.extend(requested.encrypted.map(|on| format!("--network-encryption {}", if on { "on" } else { "off" })));
+    }
+    let flags = flags.join(" ");
+    let update = flags.replace("--network-encryption", "--encryption");
+    (!flags.is_empty()).then(|| {
+        format!("{flags} applies only when a cluster is created and is ignored; to apply it, run: peer network settings {update}")
     })
 }
 
@@ -180,7 +208,8 @@ async fn join_cluster(
     let addrs = resolve(&join.host).await?;
     let listen = config.advertise.unwrap_or(config.listen);
     let joined = peer_transport::join(&addrs, &token, &config.hostname, listen, now).await?;
-    let bootstrap_file = BootstrapFile { members: Some(joined.members), join_secret: String::new() };
+    let network_settings = NetworkSettings::default();
+    let bootstrap_file = BootstrapFile { members: Some(joined.members), join_secret: String::new(), network_settings };
     Ok((joined.identity, bootstrap_file, Some(joined.observed_ip)))
 }
 

@@ -30,6 +30,7 @@ use anyhow::Context;
 use peer_api::agent_handle::{AgentHandle, Command};
 use peer_api::events::EventLog;
 use peer_api::logs::{self, LogService, LogSource};
+use peer_api::network_probe::{self, ProbeService};
 use peer_api::{Api, ModeSwitch};
 use peer_core::Core;
 use peer_core::inspect::PersistedState;
@@ -198,6 +199,13 @@ impl Agent {
         {
             tracing::warn!("{warning}");
         }
+        if !created_cluster {
+            // A node that has just joined has not received the cluster's settings yet.
+            let settings = (!first_start).then(|| core.query().network_status().settings);
+            if let Some(warning) = bootstrap::ignored_network_flags_warning(&config.network, settings.as_ref()) {
+                tracing::warn!("{warning}");
+            }
+        }
         let mut trace = config.trace_file.as_deref().map(TraceWriter::open).transpose()?;
         if let Some(trace) = &mut trace {
             trace.record_boot(&core, promised, clock.now());
@@ -223,6 +231,7 @@ impl Agent {
             let (counters, events) = (Arc::new(NoticeCounters::default()), EventLog::default());
             let metrics = Arc::new(MetricsRecorder::default());
             let node_stats = NodeStats::new(identity.node(), handle.clone(), net.clone(), stop.clone());
+            let probes = ProbeService::new(identity.node(), handle.clone(), net.clone(), router.clone());
             let sources = DashboardSources {
                 agent: handle.clone(),
                 counters: counters.clone(),
@@ -241,7 +250,7 @@ impl Agent {
                 clock.clone(),
                 dashboard_url.clone(),
                 cipher.clone(),
-                log_source,
+                (log_source, Arc::new(probes.clone())),
                 events.clone(),
                 (mesh.clone(), data_plane_description, bridges),
             );
@@ -264,6 +273,7 @@ impl Agent {
                 router,
                 logs,
                 node_stats,
+                probes,
                 replies: BTreeMap::new(),
                 next_request: 0,
                 exit_reason: None,
@@ -392,7 +402,7 @@ fn api_dependencies(
     clock: Clock,
     dashboard_url: Option<String>,
     cipher: Arc<SecretCipher>,
-    logs: Arc<dyn LogSource>,
+    (logs, routers): (Arc<dyn LogSource>, Arc<ProbeService>),
     events: EventLog,
     (mesh, data_plane_description, bridges): (Arc<dyn DataPlane>, String, Option<Bridges>),
 ) -> peer_api::ApiDependencies {
@@ -407,6 +417,7 @@ fn api_dependencies(
         client_cert: Arc::new(move |name, generation| Ok(issuer.issue_client(name, generation, clock.now().wall)?)),
         dashboard_link: dashboard_url,
         mesh,
+        routers,
         mesh_description: data_plane_description,
         bridges,
     }
@@ -509,6 +520,7 @@ struct EventLoop {
     router: Option<RouterHandle>,
     logs: LogService,
     node_stats: NodeStats,
+    probes: ProbeService,
     /// The reply channel and tracing span of each request in progress.
     replies: BTreeMap<RequestId, (oneshot::Sender<Reply>, tracing::Span)>,
     next_request: u64,
@@ -646,10 +658,12 @@ impl EventLoop {
     /// Passes an incoming stream to the handler that its first byte selects.
     fn dispatch_stream(&self, from: NodeId, send: quinn::SendStream, mut recv: quinn::RecvStream) {
         let (mesh, logs, node_stats) = (self.mesh.clone(), self.logs.clone(), self.node_stats.clone());
+        let probes = self.probes.clone();
         tokio::spawn(async move {
             match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
                 Ok(Ok(logs::STREAM_KIND)) => logs.serve(send, recv).await,
                 Ok(Ok(node_stats::STREAM_KIND)) => node_stats.serve(send, recv).await,
+                Ok(Ok(network_probe::STREAM_KIND)) => probes.serve(send, recv).await,
                 Ok(Ok(byte)) => match peer_mesh::TunnelKind::from_byte(byte) {
                     Some(kind) => mesh.accept_tunnel(kind, from, send, recv),
                     None => tracing::debug!(%from, byte, "ignoring a stream of an unknown kind"),

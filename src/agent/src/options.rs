@@ -7,6 +7,7 @@ use anyhow::Context;
 use peer_api::ApiConfig;
 use peer_core::io::Timing;
 use peer_identity::DataDir;
+use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
 use peer_transport::DEFAULT_PORT;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,8 @@ pub struct AgentConfig {
     pub labels: BTreeMap<String, String>,
     /// Initial availability. Used only at the first start.
     pub availability: Option<Availability>,
+    /// The network settings. Used only when this node creates a cluster.
+    pub network: NetworkSettingsChange,
     /// The address on which published ports listen.
     pub publish_on: IpAddr,
     /// The data plane of the routing mesh.
@@ -122,7 +125,7 @@ pub enum EngineChoice {
 }
 
 /// Options from the command line. A field that is `None` falls back to the saved setting, then to
-/// the default. `join`, `labels` and `availability` are never saved.
+/// the default. `join`, `labels`, `availability` and `network` are never saved.
 #[derive(Debug, Clone)]
 pub struct StartOptions {
     /// The directory that holds the node's identity, state and settings.
@@ -147,6 +150,8 @@ pub struct StartOptions {
     pub labels: BTreeMap<String, String>,
     /// Initial availability.
     pub availability: Option<Availability>,
+    /// The network settings of a new cluster.
+    pub network: NetworkSettingsChange,
     /// Where to serve the dashboard.
     pub dashboard: Option<DashboardChoice>,
     /// The address on which published ports listen.
@@ -214,6 +219,7 @@ impl StartOptions {
                 .unwrap_or_else(system_hostname),
             labels: self.labels,
             availability: self.availability,
+            network: self.network,
             publish_on: self
                 .publish_on
                 .or(saved.as_ref().and_then(|settings| settings.publish_on))
@@ -304,6 +310,7 @@ pub(super) mod tests {
             default_socket: dir.join("peer.sock"),
             hostname: None,
             labels: BTreeMap::new(),
+            network: NetworkSettingsChange::default(),
             availability: None,
             dashboard: None,
             publish_on: None,

@@ -13,6 +13,7 @@ use peer_engine::AnyEngine;
 use peer_identity::DataDir;
 use peer_identity::data_dir::MEMBER;
 use peer_model::ids::NodeId;
+use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
 use peer_transport::JoinError;
 use serde::{Deserialize, Serialize};
@@ -244,7 +245,13 @@ async fn become_member(
     engine: &AnyEngine,
     api_socket: &Arc<ModeSwitch>,
 ) -> anyhow::Result<Agent> {
-    let config = save_overrides(&params, config)?;
+    let mut config = save_overrides(&params, config)?;
+    // These settings are part of the cluster's state, so they are not saved with the overrides.
+    config.network = NetworkSettingsChange {
+        address_pools: params.network.address_pools.or(config.network.address_pools),
+        subnet_prefix_len: params.network.subnet_prefix_len.or(config.network.subnet_prefix_len),
+        encrypted: config.network.encrypted,
+    };
     let Some((hosts, token)) = params.join else {
         return Agent::start_with_socket(config, engine.clone(), Some(api_socket.clone())).await;
     };

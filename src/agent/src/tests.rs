@@ -20,6 +20,7 @@ fn config(dir: &Path) -> AgentConfig {
         socket: dir.join("peer.sock"),
         hostname: "one".into(),
         labels: BTreeMap::new(),
+        network: Default::default(),
         availability: None,
         publish_on: LOCALHOST,
         mesh: MeshChoice::Userspace,
@@ -151,4 +152,16 @@ fn first_start_flags_on_restart_produce_warning() {
     node_spec.availability = Availability::Drain;
     assert_eq!(bootstrap::ignored_flags_warning(&agent_config, &node_spec), None);
     assert_eq!(bootstrap::ignored_flags_warning(&config(Path::new("/tmp")), &node_spec), None);
+}
+
+#[test]
+fn network_flags_warn_only_if_the_cluster_may_differ() {
+    use peer_model::network::{NetworkSettings, NetworkSettingsChange};
+    let flags = NetworkSettingsChange { subnet_prefix_len: Some(20), encrypted: Some(false), address_pools: None };
+    let warning = bootstrap::ignored_network_flags_warning(&flags, Some(&NetworkSettings::default())).unwrap();
+    assert!(warning.starts_with("--network-encryption off applies only"), "{warning}");
+    assert!(warning.ends_with("peer network settings --encryption off"), "{warning}");
+    let unencrypted = NetworkSettings { encrypted: false, ..NetworkSettings::default() };
+    assert_eq!(bootstrap::ignored_network_flags_warning(&flags, Some(&unencrypted)), None);
+    assert!(bootstrap::ignored_network_flags_warning(&flags, None).unwrap().contains("-mask-length 20"));
 }

@@ -147,7 +147,7 @@ string_enum! {
         Pending = "pending",
         /// A field or option of the request is ignored, or has a different effect than in Swarm.
         NoEffect = "no_effect",
-        /// Names on a network resolve only between containers on the same node.
+        /// Some nodes do not take part in the cluster network, so their networks are local.
         NetworksAreLocal = "networks_are_local",
         /// A published port routes to another service.
         PortConflict = "port_conflict",

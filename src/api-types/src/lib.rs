@@ -15,6 +15,7 @@
 #![warn(missing_docs)]
 
 pub mod cert;
+pub mod cluster_network;
 pub mod common;
 pub mod container;
 pub mod error;
@@ -39,6 +40,7 @@ mod tests;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 pub use cert::*;
+pub use cluster_network::*;
 pub use common::*;
 pub use container::*;
 pub use error::*;

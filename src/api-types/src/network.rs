@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::serde_support::{lossless_struct, null_as_default, string_enum};
-use crate::{StringMap, Warning};
+use crate::{StringMap, Version, Warning};
 
 /// A network of the cluster or of the node's engine.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -33,13 +33,14 @@ pub struct Network {
     pub internal: bool,
     /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// Whether this is Swarm's routing mesh network.
+    /// Whether this network carries the traffic of published ports between nodes.
     pub ingress: bool,
     /// The network from which the settings are copied.
     pub config_from: NetworkConfigReference,
     /// Whether the network only holds settings for other networks.
     pub config_only: bool,
-    /// The attached containers. It is `null` for a cluster network.
+    /// This node's attached containers. It is `null` for a cluster network in a list, and for one
+    /// that this node does not use.
     pub containers: Value,
     /// Driver-specific options.
     #[serde(deserialize_with = "null_as_default")]
@@ -47,9 +48,123 @@ pub struct Network {
     /// The labels of the network.
     #[serde(deserialize_with = "null_as_default")]
     pub labels: StringMap,
+    /// The nodes that run tasks on a cluster network. Present only if `containers` is.
+    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<NetworkPeer>,
+    /// Why a cluster network has no subnet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_subnet_error: Option<String>,
     /// Fields that this type does not declare.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
+}
+
+/// A node that runs tasks on a network.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkPeer {
+    /// The hostname.
+    pub name: String,
+    /// The node's address.
+    #[serde(rename = "IP")]
+    pub ip: String,
+}
+
+/// A task's connection to a network.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkAttachment {
+    /// The network.
+    pub network: SwarmNetwork,
+    /// The task's addresses, in CIDR notation.
+    #[serde(deserialize_with = "null_as_default")]
+    pub addresses: Vec<String>,
+}
+
+/// A cluster network in the form in which a task embeds it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmNetwork {
+    /// The unique ID.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The version of the network.
+    pub version: Version,
+    /// The creation time, in RFC 3339 format.
+    pub created_at: String,
+    /// The time of the last change, in RFC 3339 format.
+    pub updated_at: String,
+    /// The requested settings.
+    pub spec: SwarmNetworkSpec,
+    /// The driver in use.
+    pub driver_state: NetworkDriver,
+    /// The allocated subnets.
+    #[serde(rename = "IPAMOptions")]
+    pub ipam_options: IpamOptions,
+}
+
+/// The requested settings of a [`SwarmNetwork`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmNetworkSpec {
+    /// The name.
+    pub name: String,
+    /// The labels of the network.
+    #[serde(deserialize_with = "null_as_default")]
+    pub labels: StringMap,
+    /// The requested driver.
+    pub driver_configuration: NetworkDriver,
+    /// Whether external traffic is blocked.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+    /// Whether standalone containers may attach.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub attachable: bool,
+    /// Whether this is the ingress network.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ingress: bool,
+    /// The requested subnets.
+    #[serde(rename = "IPAMOptions")]
+    pub ipam_options: IpamOptions,
+    /// Always `swarm`.
+    pub scope: Scope,
+}
+
+/// A network driver or an IPAM driver, with its options.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkDriver {
+    /// The name of the driver.
+    pub name: String,
+    /// Driver-specific options.
+    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "StringMap::is_empty")]
+    pub options: StringMap,
+}
+
+/// The address management settings of a [`SwarmNetwork`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct IpamOptions {
+    /// The IPAM driver.
+    pub driver: NetworkDriver,
+    /// The subnets.
+    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub configs: Vec<SwarmIpamConfig>,
+}
+
+/// One subnet of a [`SwarmNetwork`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmIpamConfig {
+    /// The subnet, in CIDR notation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<String>,
+    /// The part of the subnet from which addresses are allocated, in CIDR notation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub range: Option<String>,
+    /// The address of the gateway.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
 }
 
 string_enum! {
@@ -81,7 +196,7 @@ lossless_struct! {
         pub internal: Option<bool> = "Internal",
         /// Whether standalone containers may attach.
         pub attachable: Option<bool> = "Attachable",
-        /// Whether this is Swarm's routing mesh network. Not supported.
+        /// Whether to create an ingress network. Not supported: that network is built in.
         pub ingress: Option<bool> = "Ingress",
         /// Whether the network only holds settings. Not supported.
         pub config_only: Option<bool> = "ConfigOnly",
@@ -144,5 +259,19 @@ lossless_struct! {
         pub ip_range: Option<String> = "IPRange",
         /// The address of the gateway.
         pub gateway: Option<String> = "Gateway",
+    }
+}
+
+impl IpamConfig {
+    /// Returns whether the subnet is an IPv6 prefix.
+    pub fn is_ipv6(&self) -> bool {
+        self.subnet.as_ref().is_some_and(|subnet| subnet.contains(':'))
+    }
+
+    /// Sets the addresses that are never allocated, by name. An empty map changes nothing.
+    pub fn set_auxiliary_addresses(&mut self, addresses: StringMap) {
+        if !addresses.is_empty() {
+            self.extra.insert("AuxiliaryAddresses".to_owned(), addresses.into_iter().collect());
+        }
     }
 }

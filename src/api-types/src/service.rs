@@ -27,7 +27,7 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// The spec that a rollback restores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_spec: Option<S>,
-    /// The published ports.
+    /// The published ports and the virtual IPs.
     #[serde(bound(deserialize = "E: Deserialize<'de> + Default"))]
     pub endpoint: Endpoint<E>,
     /// The progress of the latest update or rollback.
@@ -70,7 +70,7 @@ impl Service {
     }
 }
 
-/// The published ports of a service.
+/// The published ports and the virtual IPs of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Endpoint<E = EndpointSpec> {
@@ -79,9 +79,23 @@ pub struct Endpoint<E = EndpointSpec> {
     /// The ports, with their assigned numbers.
     #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PortConfig>,
+    /// The virtual IP on each of the service's networks.
+    #[serde(rename = "VirtualIPs", deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub virtual_ips: Vec<VirtualIp>,
     /// Fields that this type does not declare.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
+}
+
+/// A service's address on one network.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VirtualIp {
+    /// The ID of the network.
+    #[serde(rename = "NetworkID")]
+    pub network_id: String,
+    /// The address, in CIDR notation.
+    pub addr: String,
 }
 
 /// The progress of an update or a rollback.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::serde_support::null_as_default;
-use crate::{Liveness, NodeState};
+use crate::{Liveness, NetworkStatus, NodeState};
 
 /// The response of `GET /peer/status`: the cluster from the perspective of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -19,6 +19,8 @@ pub struct ClusterStatus {
     pub agent_version: String,
     /// A description of the data plane that serves published ports.
     pub mesh: String,
+    /// The state of the cluster network on this node.
+    pub network: NetworkStatus,
     /// This node.
     pub node: NodeSummary,
     /// Whether a majority of the voters is alive.

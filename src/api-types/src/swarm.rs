@@ -29,11 +29,11 @@ pub struct Swarm {
     pub tls_info: TlsInfo,
     /// Whether the CA is being replaced. Always `false` in peer.
     pub root_rotation_in_progress: bool,
-    /// The address pools of overlay networks. Always `null` in peer.
+    /// The address pools of overlay networks.
     pub default_addr_pool: Option<Vec<String>>,
-    /// The prefix length of overlay subnets. Always 0 in peer.
+    /// The prefix length of overlay subnets.
     pub subnet_size: u32,
-    /// The VXLAN port. Always 0 in peer.
+    /// The UDP port of this node's tunnel, which is also the agent's port.
     pub data_path_port: u32,
     /// The join tokens. `GET /info` omits them.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -152,10 +152,10 @@ pub struct InitRequest {
     pub data_path_addr: Option<String>,
     /// The VXLAN port. Not supported.
     pub data_path_port: u32,
-    /// The address pools of overlay networks. Not supported.
+    /// The address pools of overlay networks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_addr_pool: Option<Vec<String>>,
-    /// The prefix length of overlay subnets. Only 0 and Docker's default, 24, are accepted.
+    /// The prefix length of overlay subnets. The docker CLI sends 24 by default.
     pub subnet_size: u32,
     /// Whether to create a cluster from existing state. Not supported.
     pub force_new_cluster: bool,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::serde_support::{null_as_default, string_enum};
-use crate::{PortConfig, StringMap, TaskSpec, Version};
+use crate::{NetworkAttachment, PortConfig, StringMap, TaskSpec, Version};
 
 /// A task, or an earlier attempt of a task that was restarted.
 ///
@@ -39,6 +39,9 @@ pub struct Task<S = TaskSpec> {
     pub status: TaskStatus,
     /// The state that the orchestrator requests.
     pub desired_state: TaskState,
+    /// The task's networks and its address on each.
+    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    pub networks_attachments: Vec<NetworkAttachment>,
     /// The run of the job that the task belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_iteration: Option<Version>,

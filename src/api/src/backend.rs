@@ -7,8 +7,10 @@ use crate::agent_handle::AgentHandle;
 use futures_util::future::BoxFuture;
 use peer_core::Core;
 use peer_core::io::{Reply, Request, RequestError};
-use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceView, TaskView};
-use peer_model::ids::{NodeId, ServiceId};
+use peer_core::view::{
+    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView, TaskView,
+};
+use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::object::ObjectKind;
 
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
@@ -21,17 +23,21 @@ pub struct SnapshotScope {
     pub tasks: bool,
     /// Include nodes.
     pub nodes: bool,
+    /// Include networks.
+    pub networks: bool,
 }
 
 impl SnapshotScope {
     /// Only the cluster summary.
-    pub const CLUSTER: Self = Self { services: false, tasks: false, nodes: false };
-    /// The cluster summary and the services.
-    pub const SERVICES: Self = Self { services: true, ..Self::CLUSTER };
+    pub const CLUSTER: Self = Self { services: false, tasks: false, nodes: false, networks: false };
+    /// The cluster summary and the networks.
+    pub const NETWORKS: Self = Self { networks: true, ..Self::CLUSTER };
+    /// The cluster summary, the services and the networks.
+    pub const SERVICES: Self = Self { services: true, ..Self::NETWORKS };
     /// The cluster summary and the nodes.
     pub const NODES: Self = Self { nodes: true, ..Self::CLUSTER };
     /// Everything.
-    pub const ALL: Self = Self { services: true, tasks: true, nodes: true };
+    pub const ALL: Self = Self { services: true, tasks: true, nodes: true, networks: true };
 }
 
 /// This node's view of the cluster at one instant.
@@ -46,8 +52,12 @@ pub struct Snapshot {
     pub tasks: Vec<TaskView>,
     /// All nodes that have not been removed. Empty unless requested.
     pub nodes: Vec<NodeView>,
+    /// All cluster networks, starting with the ingress network. Empty unless requested.
+    pub networks: Vec<NetworkView>,
     /// The cluster summary.
     pub cluster: ClusterView,
+    /// The state of the cluster network on this node.
+    pub network_status: NetworkStatusView,
 }
 
 impl Snapshot {
@@ -58,7 +68,9 @@ impl Snapshot {
             pending: if scope.services { core.query().pending_changes() } else { Vec::new() },
             tasks: if scope.tasks { core.query().tasks() } else { Vec::new() },
             nodes: if scope.nodes { core.query().nodes() } else { Vec::new() },
+            networks: if scope.networks { core.query().networks() } else { Vec::new() },
             cluster: core.query().cluster(),
+            network_status: core.query().network_status(),
         };
         snapshot.nodes.retain(|node| !node.spec.removed);
         snapshot
@@ -67,6 +79,11 @@ impl Snapshot {
     /// Returns the node with this id.
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Returns the network with this id.
+    pub fn network(&self, id: ObjectId) -> Option<&NetworkView> {
+        self.networks.iter().find(|network| network.object.id == id)
     }
 
     /// Returns the local node, if nodes were requested.

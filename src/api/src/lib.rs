@@ -10,7 +10,8 @@
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
 //!   read their input with `request`, `filters`, `lookup` and `swarm_settings`.
 //! - Responses: `render` and `response`. [`request_id`] links a response to its log lines.
-//! - Data sources: `backend` and [`agent_handle`] for the core, [`events`] and [`logs`].
+//! - Data sources: `backend` and [`agent_handle`] for the core, [`events`], [`logs`] and
+//!   [`network_probe`].
 
 #![allow(
     clippy::disallowed_methods,
@@ -26,6 +27,7 @@ mod handlers;
 pub mod logs;
 mod lookup;
 mod mode_switch;
+pub mod network_probe;
 mod passthrough;
 mod render;
 mod request;
@@ -42,6 +44,7 @@ pub mod tls_listener;
 use crate::agent_handle::AgentHandle;
 use crate::events::EventLog;
 use crate::logs::LogSource;
+use crate::network_probe::Routers;
 use backend::Backend;
 pub use backend::{Snapshot, SnapshotScope};
 pub use mode_switch::ModeSwitch;
@@ -99,6 +102,8 @@ pub struct ApiDependencies {
     pub dashboard_link: Option<String>,
     /// The data plane that serves published ports on this node.
     pub mesh: Arc<dyn DataPlane>,
+    /// Reads the state of this node's router and runs probes on any node's router.
+    pub routers: Arc<dyn Routers>,
     /// A human-readable description of the data plane.
     pub mesh_description: String,
     /// Creates local bridges for standalone containers on cluster networks. `None` without a Docker

@@ -9,6 +9,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use peer_api_types::{CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings};
 use peer_core::io::{RequestError, WriteReceipt};
+use peer_model::network::NetworkSpecError;
 use peer_model::node::ParseAvailabilityError;
 use serde::Serialize;
 
@@ -118,6 +119,12 @@ fn docker_prefix(error: &RequestError) -> &'static str {
 impl From<ParseAvailabilityError> for ApiError {
     fn from(error: ParseAvailabilityError) -> Self {
         Self::invalid(error.to_string())
+    }
+}
+
+impl From<NetworkSpecError> for ApiError {
+    fn from(error: NetworkSpecError) -> Self {
+        Self::invalid_field(error.field, error.reason)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Route table of the API.
 
-use super::handlers::{cert, events, logs, network, node, object, peer, service, standalone, swarm, system, task};
+use super::handlers::{cert, cluster_network, events, logs, network, node, object, peer, service, standalone, swarm, system, task};
 use super::request::{self, ParsedRequest};
 use super::request_id;
 use super::response::{ApiError, ApiResult};
@@ -129,6 +129,9 @@ async fn route(api: &Api, method: &str, segments: &[&str], call: &ParsedRequest)
         ("GET", ["peer", "status"]) => peer::status(api).await,
         ("GET", ["peer", "dashboard"]) => peer::dashboard(api),
         ("GET", ["peer", "mesh"]) => peer::mesh(api).await,
+        ("GET", ["peer", "network", "check"]) => cluster_network::check(api).await,
+        ("GET", ["peer", "network", "settings"]) => cluster_network::settings(api).await,
+        ("POST", ["peer", "network", "settings"]) => cluster_network::update_settings(api, call).await,
         ("GET", ["peer", "token"]) => peer::token(api).await,
         ("POST", ["peer", "token", "rotate"]) => peer::rotate_token(api).await,
         ("GET", ["peer", "services", service, "history"]) => peer::history(api, service).await,

@@ -12,8 +12,9 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use peer_api_types::{self as api, EmptyResponse, ErrorCode, InitRequest, JoinRequest, LocalNodeState, SwarmInfo};
+use peer_api_types::{self as api, ClusterNetworkSettings, EmptyResponse, ErrorCode, InitRequest, JoinRequest, LocalNodeState, SwarmInfo};
 use peer_model::ids::NodeId;
+use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
 use peer_transport::interface::parse_ip_and_port;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,6 +29,8 @@ const ON_STANDBY: &str = "this node is on standby: it is in no cluster; create o
                           one with `docker swarm join --token TOKEN HOST` (run `peer token` on a member to get the \
                           token)";
 const SWARM_PORT: u16 = 2377;
+/// The mask length that the docker CLI sends by default.
+const SWARM_SUBNET_SIZE: u32 = 24;
 const MAX_REMOTES: usize = 16;
 
 /// A request from the standby API to the agent.
@@ -57,6 +60,8 @@ pub struct BootstrapParams {
     pub advertise: Option<(IpAddr, Option<u16>)>,
     /// The node's initial availability.
     pub availability: Option<Availability>,
+    /// The network settings of a new cluster.
+    pub network: NetworkSettingsChange,
 }
 
 /// Handles one request on a node on standby.
@@ -174,10 +179,11 @@ fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     {
         return reject("AutoLockManagers", "a peer cluster does not support autolock");
     }
-    // The docker CLI sends 24 by default.
-    if body.default_addr_pool.is_some_and(|pool| !pool.is_empty()) || ![0, 24].contains(&body.subnet_size) {
-        return reject("DefaultAddrPool", "networks get their addresses from each node's own engine");
-    }
+    let default_addr_pool = body.default_addr_pool.filter(|pools| !pools.is_empty());
+    // Docker's default mask length applies only together with a pool.
+    let is_chosen = |size: &u32| *size != 0 && (*size != SWARM_SUBNET_SIZE || default_addr_pool.is_some());
+    let subnet_size = Some(body.subnet_size).filter(is_chosen);
+    let network = NetworkSettingsChange::parse(&ClusterNetworkSettings { default_addr_pool, subnet_size, encrypted: None })?;
     check_data_path(body.data_path_addr.as_deref(), body.data_path_port)?;
     if swarm_settings::task_history_limit(&spec).is_some_and(|limit| !limit.is_null()) {
         return Err(ApiError::unsupported(
@@ -189,11 +195,12 @@ fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
             "{flag}: not supported in a peer cluster; certificates renew automatically"
         )));
     }
-    parse_params(
+    let params = parse_params(
         body.listen_addr.as_deref(),
         body.advertise_addr.as_deref(),
         body.availability.as_ref().map(api::Availability::as_str),
-    )
+    )?;
+    Ok(BootstrapParams { network, ..params })
 }
 
 fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
@@ -261,7 +268,7 @@ fn parse_params(
         Some(text) => Some(text.to_ascii_lowercase().parse()?),
         None => None,
     };
-    Ok(BootstrapParams { join: None, listen, advertise, availability })
+    Ok(BootstrapParams { join: None, listen, advertise, availability, network: NetworkSettingsChange::default() })
 }
 
 fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {

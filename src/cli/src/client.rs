@@ -158,8 +158,9 @@ fn already_exists_hint(existing: Option<&ResourceRef>) -> String {
 pub fn no_such(noun: &str, name: &str) -> CliError {
     let error = CliError::new(format!("no such {noun}: {name}"));
     match noun {
-        "service" | "node" | "secret" | "config" | "stack" => error.hint(format!("list them with: peer {noun} ls")),
-        "network" => error.hint("list them with: docker network ls"),
+        "service" | "node" | "secret" | "config" | "stack" | "network" => {
+            error.hint(format!("list them with: peer {noun} ls"))
+        }
         _ => error,
     }
 }

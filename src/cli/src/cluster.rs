@@ -7,8 +7,8 @@ use super::template;
 use super::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    ClusterStatus, DashboardResponse, Liveness, NodeCounts, NodeSummary, RotateTokenResponse, TokenResponse,
-    UpdateResponse,
+    ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts, NodeSummary, RotateTokenResponse,
+    TokenResponse, UpdateResponse,
 };
 
 const TOKEN_EXAMPLES: &str = "\
@@ -149,6 +149,7 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         ("Cluster", format!("{}, created {created}", status.cluster_id)),
         ("This node", format!("{hostname} ({id}) at {addr}, {state}")),
         ("Agent", status.agent_version.clone()),
+        ("Network", format_network(&status.network)),
         ("Quorum", format_quorum(status)),
         ("Leader", leader),
         ("Voters", format_voters(&status.voters)),
@@ -169,6 +170,25 @@ fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
         lines.push(("Pending", format!("{subject}: {reason}")));
     }
     lines.iter().map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:"))).collect()
+}
+
+fn format_network(network: &NetworkStatus) -> String {
+    if let Some(reason) = &network.unavailable {
+        return format!("unavailable ({reason}): containers reach only containers on this node");
+    }
+    let mut text = match network.tunnel.as_str() {
+        "wireguard" => "encrypted (WireGuard in the kernel)",
+        "wireguard-userspace" => "encrypted (WireGuard in userspace)",
+        "vxlan" => "not encrypted (VXLAN)",
+        "" => "no tunnel is running (see: peer network check)",
+        other => other,
+    }
+    .to_owned();
+    if !network.unreachable.is_empty() {
+        let names: Vec<&str> = network.unreachable.iter().map(|node| node.hostname.as_str()).collect();
+        text.push_str(&format!(", cannot reach {}", names.join(", ")));
+    }
+    text
 }
 
 /// Describes the quorum. Suspect voters do not count as reachable, because they may already be
@@ -270,6 +290,7 @@ mod tests {
             "ClusterID": "c1", "CreatedAt": "2026-11-22T20:26:09Z", "AgentVersion": "0.1.0", "Quorum": false, "Leader": null,
             "VoterSetEpoch": 1, "Node": { "ID": "n1", "Hostname": "node1", "Addr": "10.0.0.1:7373", "State": "ready", "Liveness": "alive" },
             "Voters": [{ "ID": "n1", "Hostname": "node1", "Liveness": "alive" }, { "ID": "n2", "Hostname": "node2", "Liveness": "down" }],
+            "Network": { "Tunnel": "vxlan", "Unreachable": [{ "Hostname": "node3" }] },
             "Nodes": { "Total": 5, "Ready": 2, "Down": 3 }, "Services": 4, "Tasks": 22, "TasksHere": 4, "TasksRunning": 12, "TasksOnDownNodes": 2, "TasksRunningHere": 3, "TasksEnded": 7, "Records": 120, "RefusedRecords": 0,
             "Pending": [{ "Service": "web", "Reason": "pending: stored on 1 of 5 nodes", "Detail": "stored on 1 of 5 nodes" }, { "Change": "node four", "Reason": "stored on 1 of 5 nodes" }], "Warnings": ["no majority of the voters is alive"],
         })
@@ -283,7 +304,8 @@ mod tests {
         status(&StatusArgs { format: None }, &agent.client(), &mut console).await.unwrap();
         assert_eq!(
             out.text(),
-            "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\nQuorum:     NO: only 1 of 2 voters reachable\n\
+            "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\n\
+             Network:    not encrypted (VXLAN), cannot reach node3\nQuorum:     NO: only 1 of 2 voters reachable\n\
              Leader:     none\nVoters:     node1, node2 (down)\nNodes:      5 (2 ready, 3 down)\nServices:   4\nTasks:      12 running (3 on this node), 1 not running yet, 2 on nodes that are down, 7 finished (kept as history)\n\
              Records:    120\nPending:    web: stored on 1 of 5 nodes\n\
              Pending:    node four: stored on 1 of 5 nodes\n"

@@ -9,7 +9,7 @@ use super::remote::TlsFiles;
 use clap::{Arg, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
-use peer_api_types::{Node, Object, Service};
+use peer_api_types::{Network, Node, Object, Scope, Service};
 use peer_compose::NAMESPACE_LABEL;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -71,6 +71,7 @@ enum NameKind {
     /// A service name followed by `=`, as in `peer service scale web=3`.
     ServiceScale,
     Node,
+    Network,
     Secret,
     Config,
     Stack,
@@ -84,6 +85,7 @@ impl NameKind {
             ("SERVICE" | "SERVICE|TASK", _) => Some(Self::Service),
             ("SERVICE=N", _) => Some(Self::ServiceScale),
             ("NODE", _) => Some(Self::Node),
+            ("NETWORK", _) => Some(Self::Network),
             ("STACK", _) => Some(Self::Stack),
             ("SECRET", _) => Some(Self::Secret),
             ("CONFIG", _) => Some(Self::Config),
@@ -102,6 +104,7 @@ impl NameKind {
         match self {
             Self::Service | Self::ServiceScale => runtime.block_on(fetch_names(&client, "/services", Service::name)),
             Self::Node => runtime.block_on(fetch_names(&client, "/nodes", Node::hostname)),
+            Self::Network => runtime.block_on(fetch_names(&client, "/networks", cluster_network_name)),
             Self::Secret => runtime.block_on(fetch_names(&client, "/secrets", Object::name)),
             Self::Config => runtime.block_on(fetch_names(&client, "/configs", Object::name)),
             Self::Stack => runtime.block_on(fetch_names(&client, "/services", stack_name)),
@@ -116,6 +119,11 @@ async fn fetch_names<T: DeserializeOwned>(
 ) -> Option<BTreeSet<String>> {
     let objects: Vec<T> = client.get_with_timeout(path, None, FETCH_TIMEOUT).await.ok()?;
     Some(objects.iter().map(name).filter(|name| !name.is_empty()).map(str::to_owned).collect())
+}
+
+/// Returns the name of a network that services can use, or `""`.
+fn cluster_network_name(network: &Network) -> &str {
+    if network.scope == Scope::Swarm && !network.ingress { &network.name } else { "" }
 }
 
 fn stack_name(service: &Service) -> &str {

@@ -4,8 +4,8 @@
 //! not depend on the core. Flags and tables match the docker CLI, so that existing scripts keep
 //! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
-//! - Commands: `service`, `stack`, `node`, `secret_config`, `cluster`, `leave`, `cert`, `mesh`,
-//!   `events`, `top` and `completions`.
+//! - Commands: `service`, `stack`, `node`, `network`, `secret_config`, `cluster`, `leave`, `cert`,
+//!   `mesh`, `events`, `top` and `completions`.
 //! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
 //!   `peer` lacks, and `completer` completes names in the shell.
 //! - API access: `client` sends the requests, and `remote` connects over TLS.
@@ -34,6 +34,7 @@ mod inspect;
 mod leave;
 mod list;
 mod mesh;
+mod network;
 mod node;
 mod progress;
 mod remote;
@@ -54,6 +55,7 @@ mod unsupported_flags;
 pub use client::{ApiError, Client, default_agent_socket, default_data_dir, parse_socket_path};
 pub use console::Console;
 pub use error::{CliError, colours_enabled};
+pub use network::{AddressPoolArgs, Switch};
 pub use service::parse_pair;
 
 use clap::builder::{Resettable, ValueParser};
@@ -96,6 +98,8 @@ enum Command {
     Service(service::ServiceCommand),
     #[command(subcommand)]
     Node(node::NodeCommand),
+    #[command(subcommand)]
+    Network(network::NetworkCommand),
     #[command(subcommand)]
     Mesh(mesh::MeshCommand),
     #[command(subcommand)]
@@ -164,6 +168,7 @@ async fn run_client_command(command: Command, client: &Client, console: &mut Con
         Command::Completions(_) | Command::Man(_) => Ok(()),
         Command::Service(command) => service::run(command, client, console).await,
         Command::Node(command) => node::run(command, client, console).await,
+        Command::Network(command) => network::run(&command, client, console).await,
         Command::Mesh(command) => mesh::run(command, client, console).await,
         Command::Stack(command) => stack::run(&command, client, console).await,
         Command::Secret(command) => secret_config::secret(&command, client, console).await,

@@ -62,6 +62,18 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
         reason: "secret drivers are not supported",
         alternative: "provide the secret's content directly: peer secret create NAME FILE (- for standard input)",
     },
+    UnsupportedFlags {
+        commands: &["network create"],
+        flags: &["--ingress"],
+        reason: "the ingress network is built in and cannot be replaced",
+        alternative: "choose its addresses when you create the cluster: peer start --default-addr-pool CIDR",
+    },
+    UnsupportedFlags {
+        commands: &["network create"],
+        flags: &["--scope", "--config-only", "--config-from", "--ipam-driver", "--ipam-opt"],
+        reason: "cluster networks always use the overlay driver and the built-in address management",
+        alternative: "remove the flag, or create a network of one node with: docker network create",
+    },
     // The remaining flags are not available on these commands in Swarm either. Most of them belong
     // to `docker run`.
     UnsupportedFlags {

@@ -146,13 +146,15 @@ fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError
     let driver = field.optional("driver", Field::text)?.unwrap_or_else(|| "default".to_owned());
     let mut configs = Vec::new();
     for config in field.optional_items("config")? {
-        config.check_keys(&["subnet", "gateway", "ip_range"], &["aux_addresses"], report)?;
-        configs.push(IpamConfig {
+        config.check_keys(&["subnet", "gateway", "ip_range", "aux_addresses"], &[], report)?;
+        let mut subnet = IpamConfig {
             subnet: config.optional("subnet", Field::text)?,
             gateway: config.optional("gateway", Field::text)?,
             ip_range: config.optional("ip_range", Field::text)?,
             ..IpamConfig::default()
-        });
+        };
+        subnet.set_auxiliary_addresses(config.optional("aux_addresses", Field::labels)?.unwrap_or_default());
+        configs.push(subnet);
     }
     Ok(Ipam { driver: Some(driver), config: Some(configs), ..Ipam::default() })
 }

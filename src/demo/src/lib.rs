@@ -158,6 +158,7 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
         engine: EngineChoice::Demo,
         hostname: format!("node{number}"),
         labels: BTreeMap::new(),
+        network: Default::default(),
         availability: None,
         publish_on: ip,
         mesh: MeshChoice::Userspace,

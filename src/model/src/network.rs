@@ -16,7 +16,7 @@ use crate::object::ObjectKind;
 use crate::time::WallTime;
 use ipnet::IpNet;
 pub use ipnet::Ipv4Net;
-use peer_api_types::NetworkCreateRequest;
+use peer_api_types::{ClusterNetworkSettings, NetworkCreateRequest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -87,12 +87,7 @@ impl NetworkSettings {
     ///
     /// Returns the first invalid setting, under its name in Docker's API.
     pub fn validate(&self) -> Result<(), NetworkSpecError> {
-        let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
-        if !SUBNET_PREFIX_LENGTHS.contains(&self.subnet_prefix_len) {
-            let reason =
-                format!("expected a mask length from {shortest} to {longest}, found {}", self.subnet_prefix_len);
-            return Err(NetworkSpecError { field: "SubnetSize", reason });
-        }
+        check_subnet_size(self.subnet_prefix_len.into())?;
         let invalid = |reason| NetworkSpecError { field: "DefaultAddrPool", reason };
         if !(1..=MAX_ADDRESS_POOLS).contains(&self.address_pools.len()) {
             return Err(invalid(format!(
@@ -111,6 +106,63 @@ impl NetworkSettings {
         }
         Ok(())
     }
+}
+
+/// A change of the [`NetworkSettings`]. A field that is `None` keeps its value.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NetworkSettingsChange {
+    /// Replaces [`NetworkSettings::address_pools`].
+    pub address_pools: Option<Vec<Ipv4Net>>,
+    /// Replaces [`NetworkSettings::subnet_prefix_len`].
+    pub subnet_prefix_len: Option<u8>,
+    /// Replaces [`NetworkSettings::encrypted`].
+    pub encrypted: Option<bool>,
+}
+
+impl NetworkSettingsChange {
+    /// Parses the API's form of a change.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a pool is not an IPv4 prefix, or if the mask length is out of range.
+    pub fn parse(settings: &ClusterNetworkSettings) -> Result<Self, NetworkSpecError> {
+        let pool = |text: &String| {
+            let reason = format!("invalid pool {text}: expected an IPv4 prefix, such as 10.20.0.0/16");
+            text.parse().map_err(|_| NetworkSpecError { field: "DefaultAddrPool", reason })
+        };
+        Ok(Self {
+            address_pools: settings
+                .default_addr_pool
+                .as_ref()
+                .map(|list| list.iter().map(pool).collect())
+                .transpose()?,
+            subnet_prefix_len: settings.subnet_size.map(check_subnet_size).transpose()?,
+            encrypted: settings.encrypted,
+        })
+    }
+
+    /// Returns `settings` with this change applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the result is invalid. See [`NetworkSettings::validate`].
+    pub fn apply_to(&self, settings: NetworkSettings) -> Result<NetworkSettings, NetworkSpecError> {
+        let changed = NetworkSettings {
+            address_pools: self.address_pools.clone().unwrap_or(settings.address_pools),
+            subnet_prefix_len: self.subnet_prefix_len.unwrap_or(settings.subnet_prefix_len),
+            encrypted: self.encrypted.unwrap_or(settings.encrypted),
+        };
+        changed.validate()?;
+        Ok(changed)
+    }
+}
+
+fn check_subnet_size(size: u32) -> Result<u8, NetworkSpecError> {
+    u8::try_from(size).ok().filter(|size| SUBNET_PREFIX_LENGTHS.contains(size)).ok_or_else(|| {
+        let (shortest, longest) = SUBNET_PREFIX_LENGTHS.into_inner();
+        let reason = format!("expected a mask length from {shortest} to {longest}, found {size}");
+        NetworkSpecError { field: "SubnetSize", reason }
+    })
 }
 
 /// An invalid field in a network's spec or in the [`NetworkSettings`].

@@ -2,6 +2,7 @@
 //! renders the result.
 
 pub mod cert;
+pub mod cluster_network;
 pub mod events;
 pub mod logs;
 pub mod network;

@@ -6,7 +6,7 @@
 
 use crate::backend::SnapshotScope;
 use crate::filters::Filters;
-use crate::render::object::{host_network, network};
+use crate::render::network::{OVERLAY, host_network, network, requested_subnets};
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
@@ -15,18 +15,24 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use peer_api_types::{
-    ErrorBody, ErrorCode, Ipam, Network, NetworkCreateRequest, NetworkCreateResponse, ResourceKind, Scope, Warning,
-    WarningCode,
+    ErrorBody, ErrorCode, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPeer,
+    ResourceKind, Scope, Warning, WarningCode,
 };
 use peer_core::io::{Request as CoreRequest, RequestError};
-use peer_core::view::{NodeView, ObjectView};
+use peer_core::view::NetworkView;
 use peer_engine::docker::networks::MTU;
 use peer_model::engine::LABEL_NETWORK;
+use peer_model::ids::{NodeId, ObjectId};
+use peer_model::network::INGRESS_NETWORK;
 use peer_model::object::ObjectKind;
-use peer_model::spec::{HOST_NETWORK, is_in_network};
+use peer_model::spec::HOST_NETWORK;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+/// How long a create request waits for the leader to allocate the subnet.
+const SUBNET_TIMEOUT: Duration = Duration::from_secs(2);
+const SUBNET_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 /// Docker's predefined network names. A cluster network cannot use them.
 pub const PREDEFINED: &[&str] = &["bridge", "default", "docker_gwbridge", "host", "ingress", "none"];
@@ -39,6 +45,7 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> ApiResult 
         ("GET", ["networks", reference]) => inspect(api, segments, reference, request).await,
         ("POST", ["networks", "create"]) => create(api, segments, request).await,
         ("DELETE", ["networks", reference]) => match find(api, reference).await? {
+            Some(view) if view.is_ingress => Err(ingress_error("it cannot be removed")),
             Some(view) => {
                 let id = view.object.id;
                 api.backend
@@ -52,12 +59,22 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> ApiResult 
             }
             None => forward(api, segments, request).await,
         },
+        ("POST", ["networks", INGRESS_NETWORK, "connect" | "disconnect"]) => {
+            request::discard(request.into_body()).await;
+            Err(ingress_error("containers cannot attach to it"))
+        }
         ("POST", ["networks", reference, "connect"]) => standalone::connect(api, segments, reference, request).await,
         ("POST", ["networks", reference, "disconnect"]) => {
             standalone::disconnect(api, segments, reference, request).await
         }
         _ => forward(api, segments, request).await,
     }
+}
+
+/// Returns the error for an operation that the ingress network does not allow.
+pub fn ingress_error(consequence: &str) -> ApiError {
+    let reason = format!("the ingress network is built in and carries only published ports: {consequence}");
+    ApiError::new(StatusCode::FORBIDDEN, reason)
 }
 
 /// Maps a "network is in use" error to 403, as the engine does.
@@ -85,14 +102,14 @@ pub async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResul
     }
 }
 
-async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
-    Ok(api.backend.objects(ObjectKind::Network).await?)
+async fn networks(api: &Api) -> Result<Vec<NetworkView>, ApiError> {
+    Ok(api.backend.snapshot(SnapshotScope::NETWORKS).await?.networks)
 }
 
 /// Looks up a cluster network. Returns `None` if the engine must handle `reference` instead.
-async fn find(api: &Api, reference: &str) -> Result<Option<ObjectView>, ApiError> {
+async fn find(api: &Api, reference: &str) -> Result<Option<NetworkView>, ApiError> {
     let cluster_networks = networks(api).await?;
-    let id = |view: &ObjectView| view.object.id.to_string();
+    let id = |view: &NetworkView| view.object.id.to_string();
     match lookup::find(&cluster_networks, ResourceKind::Network, reference, id, |view| view.object.name == reference) {
         Ok(view)
             if id(view) != reference && view.object.name != reference && engine_has_network(api, reference).await =>
@@ -148,11 +165,11 @@ async fn list(api: &Api, request: Request) -> ApiResult {
 }
 
 /// Applies the filters as the engine does: names and ids match by substring.
-fn matches(filters: &Filters, view: &ObjectView) -> bool {
+fn matches(filters: &Filters, view: &NetworkView) -> bool {
     let id = view.object.id.to_string();
     filters.contains("name", &view.object.name)
         && filters.contains("id", &id)
-        && filters.equals("driver", "overlay")
+        && filters.equals("driver", OVERLAY)
         && filters.equals("scope", "swarm")
         && filters.equals("type", "custom")
         && filters.matches_labels("label", &view.object.labels)
@@ -165,7 +182,7 @@ async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request
     if scope != Some("local")
         && let Some(view) = find(api, reference).await?
     {
-        return response::ok(&network(&view));
+        return response::ok(&detailed_network(api, &view).await?);
     }
     if scope == Some("swarm") {
         return match reference {
@@ -179,9 +196,27 @@ async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request
     forward(api, segments, request).await
 }
 
+/// Renders a network. As in Swarm, it has `Containers` and `Peers` only if this node uses it.
+async fn detailed_network(api: &Api, view: &NetworkView) -> Result<Network, ApiError> {
+    let rendered = network(view);
+    let Some(engine) = api.engine.as_ref().filter(|_| !view.is_ingress) else { return Ok(rendered) };
+    let bridge = engine.get_json::<Network>(&format!("/networks/{}", rendered.name)).await.ok();
+    let Some(bridge) = bridge.filter(|bridge| bridge.labels.get(LABEL_NETWORK) == Some(&rendered.id)) else {
+        return Ok(rendered);
+    };
+    let snapshot = api.backend.snapshot(SnapshotScope { tasks: true, ..SnapshotScope::NODES }).await?;
+    let tasks =
+        snapshot.tasks.iter().filter(|task| task.is_running() && task.task.addresses.contains_key(&view.object.id));
+    let users: BTreeSet<NodeId> = tasks.filter_map(|task| task.task.node).chain([snapshot.cluster.node]).collect();
+    let nodes =
+        snapshot.nodes.iter().filter(|node| users.contains(&node.id)).filter_map(|node| node.description.as_ref());
+    let peers = nodes.map(|node| NetworkPeer { name: node.hostname.clone(), ip: node.addr.ip().to_string() }).collect();
+    Ok(Network { containers: bridge.containers, peers, ..rendered })
+}
+
 /// Rejects settings that would otherwise fail only when a task uses the network. Returns warnings
-/// for ignored options.
-fn validate_spec(spec: &NetworkCreateRequest, nodes: &[NodeView]) -> Result<Vec<Warning>, ApiError> {
+/// for ignored options. The core validates the addresses.
+fn validate_spec(spec: &NetworkCreateRequest, is_encrypted: bool) -> Result<Vec<Warning>, ApiError> {
     let default_ipam = Ipam::default();
     let ipam = spec.ipam.as_ref().unwrap_or(&default_ipam);
     let driver = ipam.driver.as_deref().unwrap_or_default();
@@ -194,27 +229,25 @@ fn validate_spec(spec: &NetworkCreateRequest, nodes: &[NodeView]) -> Result<Vec<
     if ipam.extra.get("Config").is_some_and(|config| !config.is_null()) {
         return Err(ApiError::invalid_field("IPAM.Config", "expected a list of objects"));
     }
-    let subnets = ipam.config.iter().flatten().filter_map(|config| config.subnet.as_deref());
-    for subnet in subnets.filter(|subnet| !subnet.is_empty()) {
-        if subnet.split_once('/').is_none_or(|(base, _)| !base.parse().is_ok_and(|base| is_in_network(base, subnet))) {
-            return Err(ApiError::invalid(format!(
-                "invalid subnet {subnet}: expected ADDRESS/BITS, such as 10.9.0.0/24"
-            )));
-        }
-        let mut addresses = nodes.iter().filter_map(|node| Some(node.description.as_ref()?.addr.ip()));
-        if let Some(node) = addresses.find(|ip| is_in_network(*ip, subnet)) {
-            let reason = "a bridge with this subnet would disconnect the nodes from each other; choose another subnet";
-            return Err(ApiError::invalid(format!("subnet {subnet} contains the node address {node}: {reason}")));
-        }
-    }
     if spec.extra.get("Options").is_some_and(|options| !options.is_null()) {
         return Err(ApiError::invalid_field("Options", "expected an object whose values are strings"));
     }
-    let options = spec.options.iter().flat_map(|options| options.keys());
-    Ok(options
-        .filter(|key| *key != MTU)
-        .map(|key| Warning::new(WarningCode::NoEffect, format!("option {key} has no effect")))
-        .collect())
+    let mut messages = Vec::new();
+    for key in spec.options.iter().flat_map(|options| options.keys()) {
+        match key.as_str() {
+            MTU => {}
+            "encrypted" if is_encrypted => {}
+            "encrypted" => messages.push(
+                "option encrypted has no effect: this cluster does not encrypt traffic between nodes; to encrypt all networks, run `peer network settings --encryption on`".to_owned(),
+            ),
+            _ => messages.push(format!("option {key} has no effect")),
+        }
+    }
+    if spec.enable_ipv6 == Some(true) || requested_subnets(spec).iter().any(IpamConfig::is_ipv6) {
+        messages
+            .push("IPv6 works only between containers on the same node: the cluster network carries IPv4".to_owned());
+    }
+    Ok(messages.into_iter().map(|message| Warning::new(WarningCode::NoEffect, message)).collect())
 }
 
 async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
@@ -223,7 +256,7 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
     let spec: NetworkCreateRequest = request::json(&call.body)?;
     let (name, driver) = (spec.name.as_deref().unwrap_or_default(), spec.driver.as_deref().unwrap_or_default());
-    if driver != "overlay" && spec.scope != Some(Scope::Swarm) {
+    if driver != OVERLAY && spec.scope != Some(Scope::Swarm) {
         if networks(api).await?.iter().any(|view| view.object.name == name) {
             let reason = format!("network with name {name} already exists: it is a cluster network");
             let body = ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);
@@ -231,7 +264,7 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
         }
         return forward(api, segments, Request::from_parts(parts, Body::from(call.body))).await;
     }
-    if driver != "overlay" {
+    if driver != OVERLAY {
         return Err(ApiError::unsupported_field(
             "Driver",
             format!("{driver:?} is not supported for cluster networks: use overlay"),
@@ -240,7 +273,7 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     if spec.ingress == Some(true) {
         return Err(ApiError::unsupported_field(
             "Ingress",
-            "a peer cluster has no ingress network; published ports need none",
+            "the ingress network is built in and cannot be replaced; its subnet comes from --default-addr-pool",
         ));
     }
     if spec.config_only == Some(true) || spec.config_from.as_ref().is_some_and(|from| !from.network.is_empty()) {
@@ -250,17 +283,33 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
         let reason = format!("operation is not permitted on predefined {name} network");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
-    let ignored = validate_spec(&spec, &api.backend.snapshot(SnapshotScope::NODES).await?.nodes)?;
+    let ignored =
+        validate_spec(&spec, api.backend.snapshot(SnapshotScope::CLUSTER).await?.network_status.settings.encrypted)?;
     let create_request =
         CoreRequest::CreateObject { kind: ObjectKind::Network, spec_json: call.json_object()?, data: Vec::new() };
     let receipt = api.backend.request(create_request).await?;
     let mut warnings = receipt.warnings;
+    if let Ok(id) = receipt.id.parse()
+        && warnings.iter().all(|warning| warning.code != WarningCode::Pending)
+    {
+        // After a timeout the network exists anyway, and gets its subnet when there is a leader.
+        let _ = tokio::time::timeout(SUBNET_TIMEOUT, wait_for_subnet(api, id)).await;
+    }
     warnings.extend(ignored);
     let warning = warnings.iter().map(|warning| warning.message.as_str()).collect::<Vec<_>>().join("; ");
     Ok(response::json(StatusCode::CREATED, &NetworkCreateResponse { id: receipt.id, warning, peer_warnings: warnings }))
 }
 
-/// Replaces network names in a service spec with network ids, as the Docker daemon does.
+/// Waits until a network has its subnet, cannot get one, or no longer exists.
+async fn wait_for_subnet(api: &Api, id: ObjectId) {
+    let is_waiting = |view: &NetworkView| view.object.id == id && view.subnet.is_none() && view.subnet_error.is_none();
+    while networks(api).await.is_ok_and(|networks| networks.iter().any(is_waiting)) {
+        tokio::time::sleep(SUBNET_POLL_INTERVAL).await;
+    }
+}
+
+/// Replaces network names in a service spec with network ids, as the Docker daemon does. Fails if
+/// the spec names the ingress network.
 pub async fn resolve_network_ids(api: &Api, spec_json: String) -> Result<String, ApiError> {
     let Some(mut spec) = RawObject::parse(&spec_json) else { return Ok(spec_json) };
     let networks_json = spec.object("TaskTemplate").and_then(|task| task.get("Networks").map(str::to_owned));
@@ -274,9 +323,16 @@ pub async fn resolve_network_ids(api: &Api, spec_json: String) -> Result<String,
     let cluster_networks = networks(api).await?;
     for network in &mut attachments {
         let target: Option<String> = network.get("Target").and_then(|text| serde_json::from_str(text).ok());
-        // An unknown name is left as it is. The core rejects it when it validates the spec.
-        if let Some(view) = target.and_then(|name| cluster_networks.iter().find(|view| view.object.name == name)) {
-            network.set("Target", &view.object.id.to_string());
+        let Some(target) = target else { continue };
+        let by_name = cluster_networks.iter().find(|view| view.object.name == target);
+        match by_name.or_else(|| cluster_networks.iter().find(|view| view.object.id.to_string() == target)) {
+            Some(view) if view.is_ingress => {
+                let reason = "a service cannot be explicitly attached to the ingress network: publish a port instead";
+                return Err(ApiError::invalid_field("TaskTemplate.Networks", reason));
+            }
+            Some(view) => network.set("Target", &view.object.id.to_string()),
+            // The core rejects an unknown network when it validates the spec.
+            None => {}
         }
     }
     spec.edit_object("TaskTemplate", |task| task.set("Networks", &attachments));

@@ -14,7 +14,9 @@ use peer_model::record::RevisionId;
 /// Handles `GET /peer/status`.
 pub async fn status(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
-    response::ok(&render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description))
+    let mut status = render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description);
+    status.network.tunnel = api.deps.routers.local_stats().await.map(|stats| stats.tunnel).unwrap_or_default();
+    response::ok(&status)
 }
 
 /// Handles `GET /peer/token`: returns the join token.

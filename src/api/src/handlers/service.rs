@@ -2,6 +2,7 @@
 
 use crate::backend::{Snapshot, SnapshotScope};
 use crate::filters::Filters;
+use crate::render::network::NetworkIndex;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, handlers::network, lookup, render};
@@ -19,7 +20,8 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let snapshot = snapshot(api).await?;
     let matching = snapshot.services.iter().filter(|view| matches(&filters, view));
     let (status, defaults) = (query.flag("status"), query.flag("insertDefaults"));
-    response::ok(&matching.map(|view| render::service::service(view, status, defaults)).collect::<Vec<_>>())
+    let networks = NetworkIndex::new(&snapshot.networks);
+    response::ok(&matching.map(|view| render::service::service(view, &networks, status, defaults)).collect::<Vec<_>>())
 }
 
 fn matches(filters: &Filters, view: &ServiceView) -> bool {
@@ -39,7 +41,8 @@ pub async fn inspect(api: &Api, service: &str, call: &ParsedRequest) -> ApiResul
     let query = &call.query;
     let snapshot = snapshot(api).await?;
     let view = lookup::service(&snapshot, service)?;
-    response::ok(&render::service::service(view, query.flag("status"), query.flag("insertDefaults")))
+    let networks = NetworkIndex::new(&snapshot.networks);
+    response::ok(&render::service::service(view, &networks, query.flag("status"), query.flag("insertDefaults")))
 }
 
 /// Generates a name if the spec has none. The docker CLI leaves this to the server.

@@ -10,7 +10,7 @@ use peer_core::io::Request as CoreRequest;
 
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let token = (api.deps.token)(&snapshot.cluster.join_secret);
     response::ok(&render::cluster::cluster(&snapshot, Some(token), &api.deps.ca))
 }

@@ -2,6 +2,7 @@
 
 use crate::backend::{Snapshot, SnapshotScope};
 use crate::filters::Filters;
+use crate::render::network::NetworkIndex;
 use crate::render::task::{TaskRow, TemplateCache, rows, task};
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
@@ -27,7 +28,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let no_labels = BTreeMap::new();
     let up_to_date = filters.values("_up-to-date").is_some();
     let blocked = if up_to_date { blocked_replacements(&snapshot) } else { BTreeSet::new() };
-    let mut templates = TemplateCache::default();
+    let (mut templates, mut networks) = (TemplateCache::default(), NetworkIndex::new(&snapshot.networks));
     let mut listed = Vec::new();
     for view in &snapshot.tasks {
         let labels = view.spec.as_ref().map_or(&no_labels, |spec| &spec.labels);
@@ -41,7 +42,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
             && filters.equals("runtime", "container");
         if included {
             let rows = rows(view);
-            listed.extend(rows.iter().filter(|row| matches(&filters, row)).map(|row| task(row, &mut templates)));
+            listed.extend(rows.iter().filter(|row| matches(&filters, row)).map(|row| task(row, &mut templates, &mut networks)));
         }
     }
     response::ok(&listed)
@@ -80,7 +81,7 @@ fn predates_service_recreation(view: &TaskView) -> bool {
 /// Returns the lists that are needed to evaluate the filters.
 fn required_scope(filters: &Filters) -> SnapshotScope {
     let nodes = ["node", "_up-to-date"].iter().any(|filter| filters.values(filter).is_some());
-    SnapshotScope { tasks: true, services: filters.values("service").is_some(), nodes }
+    SnapshotScope { tasks: true, services: filters.values("service").is_some(), nodes, networks: true }
 }
 
 fn matches(filters: &Filters, row: &TaskRow<'_>) -> bool {
@@ -111,9 +112,9 @@ fn nodes(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<NodeI
 
 /// Handles `GET /tasks/ID`.
 pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope { tasks: true, ..SnapshotScope::CLUSTER }).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope { tasks: true, ..SnapshotScope::NETWORKS }).await?;
     let rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
     let row =
         lookup::find(&rows, ResourceKind::Task, reference, |row| row.id.to_string(), |row| row.name() == reference)?;
-    response::ok(&task(row, &mut TemplateCache::default()))
+    response::ok(&task(row, &mut TemplateCache::default(), &mut NetworkIndex::new(&snapshot.networks)))
 }

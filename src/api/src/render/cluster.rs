@@ -5,11 +5,12 @@ use super::{tls_info, version};
 use crate::backend::Snapshot;
 use peer_api_types::{
     self as api, CaConfig, ClusterStatus, DispatcherConfig, EncryptionConfig, JoinTokens, LeaderSummary,
-    LocalNodeState, NodeCounts, NodeState, NodeSummary, OrchestrationConfig, PendingWrite, RaftConfig, RemoteManager,
+    LocalNodeState, NetworkStatus, NodeCounts, NodeState, NodeSummary, OrchestrationConfig, PendingWrite, RaftConfig, RemoteManager,
     StringMap, Swarm, SwarmInfo, SwarmSpec, TaskDefaults,
 };
 use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
 use peer_model::ids::NodeId;
+use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
 use peer_model::task::TaskPhase;
 
@@ -20,7 +21,8 @@ const CERTIFICATE_VALIDITY_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
 ///
 /// Pass `token` only for `/swarm`. Both roles share one token because all nodes are equal.
 pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> Swarm {
-    let cluster = &snapshot.cluster;
+    let (cluster, network) = (&snapshot.cluster, &snapshot.network_status.settings);
+    let local = snapshot.local_node().and_then(|node| node.description.as_ref());
     Swarm {
         id: cluster.id.to_string(),
         version: version(cluster.index),
@@ -28,6 +30,9 @@ pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> 
         updated_at: cluster.index.wall().max(cluster.created).rfc3339(),
         spec: spec(cluster.task_history),
         tls_info: tls_info(trust_root),
+        default_addr_pool: Some(network.address_pools.iter().map(ToString::to_string).collect()),
+        subnet_size: network.subnet_prefix_len.into(),
+        data_path_port: local.map_or(0, |description| description.addr.port().into()),
         join_tokens: token.map(|token| JoinTokens { worker: token.clone(), manager: token }),
         ..Swarm::default()
     }
@@ -95,6 +100,19 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
     if let Some(reason) = &snapshot.cluster.disk_error {
         warnings.push(format!("this node cannot write to its disk: {reason}"));
     }
+    let network = network_status(snapshot);
+    if let Some(reason) = &network.failure {
+        warnings.push(format!(
+            "this node cannot configure the cluster network: {reason}; see the agent's log with `journalctl -u peer`"
+        ));
+    }
+    if !network.unreachable.is_empty() {
+        let names: Vec<&str> = network.unreachable.iter().map(|node| node.hostname.as_str()).collect();
+        warnings.push(format!(
+            "unreachable on the cluster network: {}; to see what is blocked, run `peer network check`",
+            names.join(", ")
+        ));
+    }
     for node in &snapshot.nodes {
         let Some(description) = node.description.as_ref().filter(|_| node.liveness != Liveness::Down) else { continue };
         for (port, reason) in &description.blocked_ports {
@@ -122,6 +140,7 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         created_at: cluster.created.rfc3339(),
         agent_version: agent_version.to_owned(),
         mesh: mesh.to_owned(),
+        network: network_status(snapshot),
         node: node_summary(snapshot, cluster.node),
         quorum: cluster.has_quorum,
         leader: cluster
@@ -151,6 +170,21 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         refused_records: cluster.rejected_records,
         warnings: warnings(snapshot),
         ..ClusterStatus::default()
+    }
+}
+
+/// Renders the state of the cluster network, except for the tunnel, which only the router reports.
+fn network_status(snapshot: &Snapshot) -> NetworkStatus {
+    let status = &snapshot.network_status;
+    NetworkStatus {
+        encrypted: status.settings.encrypted,
+        tunnel: String::new(),
+        unavailable: match &status.support {
+            NetworkSupport::Available(_) => None,
+            NetworkSupport::Unavailable(reason) => Some(reason.clone()),
+        },
+        failure: status.failure.clone(),
+        unreachable: status.unreachable.iter().map(|node| node_summary(snapshot, *node)).collect(),
     }
 }
 
@@ -201,6 +235,24 @@ mod tests {
         assert_eq!(counts(&snapshot), [3, 3, 0, 0]);
         snapshot.tasks[1].stale_reason = Some("node node2 is down".to_owned());
         assert_eq!(counts(&snapshot), [3, 2, 1, 0]);
+    }
+
+    #[test]
+    fn status_names_unreachable_nodes_and_router_failure() {
+        let mut snapshot = views::snapshot();
+        snapshot.network_status.unreachable = vec![views::node_id(2), views::node_id(3)];
+        snapshot.network_status.failure = Some("nft is missing".to_owned());
+        let status = status(&snapshot, "0.1.0", "");
+        assert_eq!(status.network.unreachable[1].hostname, "node3");
+        assert!(status.warnings[0].contains("nft is missing"), "{:?}", status.warnings);
+        assert!(status.warnings[1].contains("node2, node3; to see what is blocked, run `peer network check`"));
+    }
+
+    #[test]
+    fn swarm_reports_address_pools_and_tunnel_port() {
+        let cluster = json!(cluster(&views::snapshot(), None, "PEM"));
+        assert_eq!(cluster["DefaultAddrPool"], json!(["10.192.0.0/10", "172.24.0.0/13"]));
+        assert_eq!((&cluster["SubnetSize"], &cluster["DataPathPort"]), (&json!(20), &json!(7717)));
     }
 
     #[test]

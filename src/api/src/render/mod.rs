@@ -5,6 +5,7 @@
 
 pub mod cluster;
 pub mod mesh;
+pub mod network;
 pub mod node;
 pub mod object;
 pub mod raw_object;

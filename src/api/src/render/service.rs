@@ -1,21 +1,21 @@
 //! Docker's `Service` object.
 
+use super::network::NetworkIndex;
 use super::raw_object::RawObject;
 use super::{port_config, spec, version};
-use peer_api_types::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus};
+use peer_api_types::{Endpoint, JobStatus, ResolutionMode, Service, ServiceStatus, UpdateStatus};
 use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;
-use peer_model::spec::PublishedPort;
 
 /// Renders a service. `with_status` adds task counts. For `insert_defaults`, see [`spec::spec`].
-pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> Service<RawObject, RawObject> {
+pub fn service(view: &ServiceView, networks: &NetworkIndex<'_>, with_status: bool, insert_defaults: bool) -> Service<RawObject, RawObject> {
     let rendered_spec = spec::spec(&view.spec_json, insert_defaults);
     Service {
         id: view.service.id.to_string(),
         version: version(view.index),
         created_at: view.service.created.rfc3339(),
         updated_at: view.service.updated.rfc3339(),
-        endpoint: endpoint(&rendered_spec, &view.service.ports),
+        endpoint: endpoint(view, &rendered_spec, networks),
         spec: rendered_spec,
         previous_spec: view.previous_json.as_deref().map(|text| spec::spec(text, false)),
         update_status: update_status(view),
@@ -35,11 +35,13 @@ pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> 
     }
 }
 
-/// Renders the endpoint. It has no virtual IPs; every node serves the published ports instead.
-fn endpoint(spec: &RawObject, ports: &[PublishedPort]) -> Endpoint<RawObject> {
+fn endpoint(view: &ServiceView, spec: &RawObject, networks: &NetworkIndex<'_>) -> Endpoint<RawObject> {
+    let mut spec = spec.object("EndpointSpec").unwrap_or_default();
+    spec.set_if_empty("Mode", &ResolutionMode::Vip);
     Endpoint {
-        spec: spec.object("EndpointSpec").unwrap_or_default(),
-        ports: ports.iter().map(port_config).collect(),
+        spec,
+        ports: view.service.ports.iter().map(port_config).collect(),
+        virtual_ips: networks.virtual_ips(&view.virtual_ips),
         ..Endpoint::default()
     }
 }
@@ -102,7 +104,7 @@ mod tests {
     use serde_json::{Value, json};
 
     fn rendered(view: &ServiceView) -> Value {
-        serde_json::to_value(service(view, true, false)).unwrap()
+        serde_json::to_value(service(view, &NetworkIndex::default(), true, false)).unwrap()
     }
 
     #[test]

@@ -37,6 +37,7 @@ fn normalise(spec: &mut RawObject) {
     // `docker stack deploy` omits these fields. Swarm always returns them, and clients compare and
     // print them.
     spec.edit_object("EndpointSpec", |endpoint| {
+        endpoint.set_if_empty("Mode", &ResolutionMode::Vip);
         endpoint.edit_each("Ports", |port| {
             port.set_if_empty("Protocol", &Protocol::Tcp);
             port.set_if_empty("PublishMode", &PublishMode::Ingress);
@@ -155,7 +156,7 @@ mod tests {
         let spec = value(text, false);
         let ports = json!([{ "TargetPort": 80, "PublishedPort": 80, "Protocol": "tcp", "PublishMode": "ingress" },
             { "TargetPort": 53, "Protocol": "udp", "PublishMode": "host" }]);
-        assert_eq!(spec["EndpointSpec"]["Ports"], ports);
+        assert_eq!(spec["EndpointSpec"], json!({ "Mode": "vip", "Ports": ports }));
         assert_eq!(spec["UpdateConfig"], json!({ "Parallelism": 2, "Order": "stop-first", "FailureAction": "pause" }));
     }
 

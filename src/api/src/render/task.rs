@@ -4,6 +4,7 @@
 //! attempts. Each past attempt is therefore reported as a separate task with a derived id, and
 //! `service ps` lists it below the current one.
 
+use super::network::NetworkIndex;
 use super::raw_object::RawObject;
 use super::{port_config, spec, version};
 use peer_api_types::{ContainerStatus, PortConfig, PortStatus, Task, TaskState, TaskStatus};
@@ -95,7 +96,7 @@ impl TemplateCache {
 }
 
 /// Renders one row as a Docker task.
-pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache) -> Task<RawObject> {
+pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache, networks: &mut NetworkIndex<'_>) -> Task<RawObject> {
     let task = &row.view.task;
     let (since, status) = status(row);
     Task {
@@ -112,6 +113,11 @@ pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache) -> Task<RawObject>
         node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
         status,
         desired_state: row.desired().clone(),
+        // The addresses belong to the current attempt. Clients must not find one address twice.
+        networks_attachments: match row.attempt {
+            Attempt::Current => networks.attachments(&task.addresses),
+            Attempt::Past(_) => Vec::new(),
+        },
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
         peer_restarts_exhausted: matches!(row.attempt, Attempt::Current)
             && row.view.status.as_ref().is_some_and(|s| s.will_not_restart),
@@ -221,8 +227,8 @@ mod tests {
     use serde_json::{Value, json};
 
     fn rendered(view: &TaskView) -> Vec<Value> {
-        let mut templates = TemplateCache::default();
-        rows(view).iter().map(|row| serde_json::to_value(task(row, &mut templates)).unwrap()).collect()
+        let (mut templates, networks) = (TemplateCache::default(), [views::ingress()]);
+        rows(view).iter().map(|row| json!(task(row, &mut templates, &mut NetworkIndex::new(&networks)))).collect()
     }
 
     #[test]
@@ -261,11 +267,14 @@ mod tests {
         // The clock went backwards, so the second attempt appears to end before the first.
         status.past_attempts = vec![failed(0, view.task.created.0 + 500), failed(1, view.task.created.0 - 500)];
         status.attempt = 2;
+        view.task.addresses.insert(views::ingress().object.id, [10, 200, 0, 9].into());
         let rows = rendered(&view);
         assert_eq!(rows.len(), 3);
         assert_eq!(rows[0]["ID"], view.task.id.to_string());
         assert_eq!(rows[0]["Status"]["State"], "running");
+        assert_eq!(rows[0]["NetworksAttachments"][0]["Addresses"], json!(["10.200.0.9/24"]));
         for row in &rows[1..] {
+            assert_eq!(row.get("NetworksAttachments"), None);
             assert_eq!((&row["DesiredState"], &row["Status"]["State"]), (&json!("shutdown"), &json!("failed")));
             assert_eq!(row["Status"]["Err"], "task: non-zero exit (3)");
             assert_eq!((&row["Slot"], &row["Status"]["ContainerStatus"]["ExitCode"]), (&json!(1), &json!(3)));

@@ -200,7 +200,10 @@ async fn network_commands_work() {
     assert_eq!(server.run("network ls -q --filter label=a=c").await, "");
     assert!(server.run_failing("network create -d overlay front").await.contains("already exists"));
     assert!(server.run_failing("network create -d overlay host").await.contains("predefined"));
-    assert!(server.run_failing("network create -d overlay --ingress other").await.contains("no ingress network"));
+    assert!(server.run_failing("network create -d overlay --ingress other").await.contains("built in"));
+    assert_eq!(server.run("network inspect --format {{.Ingress}} ingress").await.trim(), "true");
+    assert!(server.run_failing("network connect ingress some-container").await.contains("cannot attach"));
+    assert!(server.run_failing("service create -d --network ingress greeter:1").await.contains("publish a port"));
     let local = server.run_failing("network create other").await;
     assert!(local.contains("Docker Engine"), "a local network needs the engine: {local}");
     server.run("service create -d --name user --network front greeter:1").await;

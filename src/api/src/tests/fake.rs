@@ -121,6 +121,10 @@ impl FakeAgent {
                 state.cluster.task_history = tasks;
                 accept(String::new(), Hlc(0))
             }
+            Request::SetNetworkSettings(settings) => {
+                state.network_status.settings = settings;
+                accept(String::new(), Hlc(0))
+            }
             Request::RotateObject { .. } | Request::Recover | Request::Stop => accept(String::new(), Hlc(0)),
         }
     }
@@ -198,6 +202,12 @@ impl Backend for FakeAgent {
         }
         if !scope.nodes {
             snapshot.nodes.clear();
+        }
+        let objects = self.objects.lock().unwrap();
+        let networks = objects.iter().filter(|view| view.object.kind == ObjectKind::Network);
+        snapshot.networks.extend(networks.zip(1..).map(|(view, n)| views::network(&view.object.spec_json, n)));
+        if !scope.networks {
+            snapshot.networks.clear();
         }
         Box::pin(ready(Ok(snapshot)))
     }

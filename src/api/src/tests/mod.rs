@@ -11,7 +11,9 @@ mod visualizer;
 use super::{Api, ApiConfig, ApiDependencies, serve, socket};
 use crate::events::EventLog;
 use crate::logs::{LogItem, LogLine, LogRequest, LogSource, LogStream};
+use crate::network_probe::{ProbeError, ProbeReport, Routers};
 use fake::FakeAgent;
+use futures_util::future::{BoxFuture, ready};
 use peer_engine::{Bridges, DockerEngine};
 use peer_identity::secret_cipher::SecretCipher;
 use peer_mesh::{DataPlane, MeshView, PortTotals, PortView, ReplicaState, ReplicaView, TunnelKind};
@@ -80,6 +82,19 @@ impl DataPlane for FakeDataPlane {
     }
 }
 
+/// Fake routers that do not respond.
+struct FakeRouters;
+
+impl Routers for FakeRouters {
+    fn local_stats(&self) -> BoxFuture<'_, Option<peer_netd::RouterStats>> {
+        Box::pin(ready(None))
+    }
+
+    fn probe(&self, _: NodeId, _: SocketAddr) -> BoxFuture<'_, ProbeReport> {
+        Box::pin(ready(Err(ProbeError::NoResponse)))
+    }
+}
+
 /// An API server on a temporary socket.
 struct Server {
     api: Arc<Api>,
@@ -108,6 +123,7 @@ impl Server {
             client_cert: Arc::new(|name, generation| Ok((format!("cert of {name}"), generation.to_string()))),
             dashboard_link: Some("http://127.0.0.1:7373/#token=t".to_owned()),
             mesh: Arc::new(FakeDataPlane),
+            routers: Arc::new(FakeRouters),
             mesh_description: "userspace".to_owned(),
             bridges,
         };

@@ -161,19 +161,17 @@ async fn standalone_container_requires_attachable_network() {
         assert!(refused.message().starts_with("network back not manually attachable"), "{}", refused.message());
     }
     for (body, expected) in [
-        (r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"300.1.1.1/24"}]}}"#, "invalid subnet"),
-        (r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.0.0"}]}}"#, "invalid subnet"),
-        (
-            r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.0.0/16"}]}}"#,
-            "contains the node address",
-        ),
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Driver":"foo"}}"#, "IPAM.Driver"),
         (r#"{"Name":"a","Driver":"overlay","Options":{"encrypted":"","mtu":1400}}"#, "values are strings"),
     ] {
         assert!(post("/v1.41/networks/create", body).await.message().contains(expected), "{expected}");
     }
     let created = post("/v1.41/networks/create", r#"{"Name":"b","Driver":"overlay","Options":{"encrypted":""}}"#).await;
-    assert!(created.json()["Warning"].as_str().unwrap().contains("option encrypted has no effect"));
+    assert_eq!(created.json()["Warning"], "");
+    post("/peer/network/settings", r#"{"Encrypted":false}"#).await;
+    let body = r#"{"Name":"c","Driver":"overlay","EnableIPv6":true,"Options":{"encrypted":""}}"#;
+    let warning = post("/v1.41/networks/create", body).await.json()["Warning"].to_string();
+    assert!(warning.contains("--encryption on") && warning.contains("IPv6 works only"), "{warning}");
     server.stop().await;
 }
 

@@ -1,8 +1,9 @@
 //! Test fixtures for the core's view types.
 
 use crate::backend::Snapshot;
-use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceView, StartTime, TaskView};
+use peer_core::view::{ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView, StartTime, TaskView};
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::network::{Ipv4Net, NetworkSettings, NetworkSupport, NodeNetwork, Subnet};
 use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::object::{self, Object, ObjectKind};
 use peer_model::record::{Hlc, RevisionId, Term};
@@ -44,7 +45,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         boot_id: 1,
         joined: NOW,
         blocked_ports: BTreeMap::new(),
-        network: peer_model::network::NetworkSupport::Unavailable(String::new()),
+        network: NetworkSupport::Unavailable(String::new()),
     };
     NodeView {
         id,
@@ -106,6 +107,36 @@ pub fn object(kind: ObjectKind, spec_json: &str, data: &[u8]) -> ObjectView {
         updated: NOW,
     };
     ObjectView { object, index: Hlc::new(NOW, 1) }
+}
+
+/// Returns a network with the subnet `10.200.N.0/24`.
+pub fn network(spec_json: &str, n: u8) -> NetworkView {
+    let ObjectView { object, index } = object(ObjectKind::Network, spec_json, b"");
+    let prefix = Ipv4Net::new_assert([10, 200, n, 0].into(), 24);
+    let subnet = Subnet {
+        network: object.id,
+        name: object.name.clone(),
+        network_created: NOW,
+        prefix,
+        range: prefix,
+        gateway: [10, 200, n, 1].into(),
+        router: [10, 200, n, 254].into(),
+        reserved: BTreeSet::new(),
+        internal: false,
+        attachable: false,
+    };
+    NetworkView { object, index, subnet: Some(subnet), subnet_error: None, blocks: BTreeMap::new(), is_ingress: false }
+}
+
+pub fn ingress() -> NetworkView {
+    NetworkView { is_ingress: true, ..network(r#"{"Name":"ingress"}"#, 0) }
+}
+
+/// Makes a node take part in the cluster network.
+pub fn with_router(mut node: NodeView) -> NodeView {
+    let network = NodeNetwork { public_key: [0; 32], accepts_ingress: true, routes: Vec::new() };
+    node.description.as_mut().unwrap().network = NetworkSupport::Available(network);
+    node
 }
 
 pub fn service(name: &str, replicas: u32) -> ServiceView {
@@ -221,5 +252,13 @@ pub fn snapshot() -> Snapshot {
         rejected_records: 0,
         local_tasks: vec![tasks[0].task.id],
     };
-    Snapshot { services: vec![web, db], pending: Vec::new(), tasks, nodes, cluster }
+    let network_status = NetworkStatusView {
+        ingress: ObjectId::ingress(CLUSTER),
+        settings: NetworkSettings::default(),
+        support: NetworkSupport::Unavailable(String::new()),
+        unreachable: Vec::new(),
+        failure: None,
+    };
+    let networks = vec![ingress()];
+    Snapshot { services: vec![web, db], pending: Vec::new(), tasks, nodes, networks, cluster, network_status }
 }

@@ -13,7 +13,9 @@ use clap::Args;
 use peer_agent::{
     DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget, MeshChoice, MeshTransport, StartOptions,
 };
-use peer_cli::{CliError, default_agent_socket, default_data_dir, parse_pair, parse_socket_path};
+use peer_cli::{
+    AddressPoolArgs, CliError, Switch, default_agent_socket, default_data_dir, parse_pair, parse_socket_path,
+};
 use peer_identity::{Token, TokenError};
 use peer_model::node::Availability;
 use peer_transport::interface::parse_ip_and_port;
@@ -34,6 +36,7 @@ Examples:
   peer start --join 10.0.0.1 --token-file token         join an existing cluster
   peer start --standby                                  wait for docker swarm init or join
   peer start --advertise-addr 192.168.1.5 --label zone=east
+  peer start --default-addr-pool 10.64.0.0/12           choose the addresses of networks
   peer start --engine demo --data-dir /tmp/p1 --socket /tmp/p1.sock";
 
 /// Run the agent on this machine
@@ -95,6 +98,11 @@ pub struct StartArgs {
     /// Availability of the node (first start only) [default: active]
     #[arg(long, value_name = "active|pause|drain")]
     availability: Option<String>,
+    #[command(flatten)]
+    address_pools: AddressPoolArgs,
+    /// Encrypt container traffic between nodes with WireGuard (new cluster only) [default: on]
+    #[arg(long, value_name = "on|off", hide_possible_values = true)]
+    network_encryption: Option<Switch>,
     /// Listen address for the dashboard and metrics, or none to disable them [default:
     /// 127.0.0.1:7373, or a free port]
     #[arg(long, value_name = "IP[:PORT]|none")]
@@ -240,6 +248,7 @@ impl StartArgs {
             hostname: self.hostname.as_deref().map(parse_hostname).transpose()?,
             labels: self.labels()?,
             availability: self.availability.as_deref().map(availability).transpose()?,
+            network: self.address_pools.for_new_cluster(self.network_encryption)?,
             dashboard: self.dashboard.as_deref().map(parse_dashboard).transpose()?,
             publish_on: self.publish_addr.as_deref().map(|text| parse_ip("--publish-addr", text)).transpose()?,
             mesh: self.mesh.as_deref().map(parse_mesh).transpose()?,

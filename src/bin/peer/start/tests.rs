@@ -90,6 +90,8 @@ fn invalid_value_error_names_flag() {
         ("--hostname my_node!", "--hostname"),
         ("--label =x", "--label"),
         ("--availability sleepy", "--availability"),
+        ("--default-addr-pool 10.9.0.0/24", "--default-addr-pool"),
+        ("--default-addr-pool-mask-length 31", "--default-addr-pool-mask-length"),
         ("--publish-addr lo", "--publish-addr"),
         ("--mesh ipvs", "--mesh"),
         ("--mesh-transport udp", "--mesh-transport"),

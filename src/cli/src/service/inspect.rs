@@ -1,9 +1,10 @@
 //! `peer service inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
-use crate::client::{Client, no_such, service_path, with_query};
+use crate::client::{Client, no_such, parse_response, service_path, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
+use crate::network::network_names;
 use crate::units::format_ago;
 use clap::Args;
 use jiff::Timestamp;
@@ -50,12 +51,19 @@ pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> 
             Err(error) => return Err(error.into()),
         }
     }
-    let output_format = if args.pretty {
-        InspectFormat::Pretty(format_pretty)
-    } else {
-        InspectFormat::from_flag(args.format.as_deref())
-    };
-    print_objects(&bodies, output_format, console)?;
+    if !args.pretty {
+        print_objects(&bodies, InspectFormat::<Service>::from_flag(args.format.as_deref()), console)?;
+        return combine_errors(errors);
+    }
+    let services = bodies.iter().map(|text| parse_response(text)).collect::<Result<Vec<Service>, _>>()?;
+    let mut networks = StringMap::new();
+    if services.iter().any(|service| !service.endpoint.virtual_ips.is_empty()) {
+        // The list fails while the engine is unreachable. The output then shows ids.
+        networks = network_names(client).await.unwrap_or_default();
+    }
+    for service in &services {
+        console.print(&format_pretty(service, &networks, console.now()))?;
+    }
     combine_errors(errors)
 }
 
@@ -94,7 +102,8 @@ impl PrettyWriter {
     }
 }
 
-fn format_pretty(service: &Service, now: Timestamp) -> String {
+/// Formats a service. `networks` has the names of networks by id.
+fn format_pretty(service: &Service, networks: &StringMap, now: Timestamp) -> String {
     let spec = &service.spec;
     let task = spec.task_template.clone().unwrap_or_default();
     let container = task.container_spec.unwrap_or_default();
@@ -125,6 +134,12 @@ fn format_pretty(service: &Service, now: Timestamp) -> String {
         write_resources(&mut out, resources);
     }
     out.field_or_default("Endpoint Mode:\t", &spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.mode.clone()));
+    if !service.endpoint.virtual_ips.is_empty() {
+        out.line("Virtual IPs:");
+    }
+    for ip in &service.endpoint.virtual_ips {
+        out.line(&format!(" {} = {}", networks.get(&ip.network_id).unwrap_or(&ip.network_id), ip.addr));
+    }
     write_ports(&mut out, service);
     if let Some(check) = &container.healthcheck {
         write_healthcheck(&mut out, check);
@@ -338,15 +353,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pretty_output_matches_docker() {
+    async fn pretty_output_matches_docker_and_adds_virtual_ips() {
         let agent = FakeAgent::start(|request| {
+            if request.path == "/networks" {
+                return (200, json!([{ "Id": "rr9aho3ynlwgd5yhkrw02yme0", "Name": "ingress" }]));
+            }
             assert_eq!(request.path, "/services/greeters?insertDefaults=true");
             (200, fixtures::service_updated())
         });
         let (mut console, out, _) = console(false);
         console.set_now("2026-11-22T20:36:15.5Z");
         inspect(&args(&["greeters"], true), &agent.client(), &mut console).await.unwrap();
-        assert_eq!(out.text(), fixtures::SERVICE_PRETTY);
+        let virtual_ips = "Virtual IPs:\n ingress = 10.0.0.7/24\nPorts:";
+        assert_eq!(out.text(), fixtures::SERVICE_PRETTY.replace("Ports:", virtual_ips));
     }
 
     #[tokio::test]

@@ -312,11 +312,11 @@ async fn resolve_network_id(name: &str, client: &Client) -> Result<String, CliEr
     match client.get::<Network>(&format!("/networks/{}", percent_encode(name))).await {
         Ok(network) if network.scope == Scope::Local => {
             Err(CliError::new(format!("network {name} is local to this node: a service needs a cluster-wide network"))
-                .hint("create one with: docker network create -d overlay NAME"))
+                .hint("create one with: peer network create NAME"))
         }
         Ok(network) => Ok(network.id),
         Err(error) if error.is_not_found() => Err(CliError::new(format!("no such network: {name}"))
-            .hint(format!("create it with: docker network create -d overlay {name}"))),
+            .hint(format!("create it with: peer network create {name}"))),
         Err(error) => Err(error.into()),
     }
 }

@@ -62,11 +62,16 @@ pub async fn ensure_resources(
             Err(error) => return Err(error.into()),
         }
         let Some(create) = &network.create else {
+            if ["bridge", "none"].contains(&network.name.as_str()) {
+                let (key, name) = (&network.short_name, &network.name);
+                return Err(CliError::new(format!("networks.{key}: services cannot use the engine's {name} network"))
+                    .hint("use a network of the stack, or the host network"));
+            }
             return Err(CliError::new(format!(
                 "network {:?} is declared as external, but could not be found",
                 network.name
             ))
-            .hint(format!("create it with: docker network create -d overlay {}", network.name)));
+            .hint(format!("create it with: peer network create {}", network.name)));
         };
         console.line(&format!("Creating network {}", network.name))?;
         let response = client.post::<NetworkCreateResponse>("/networks/create", create).await;
@@ -198,7 +203,7 @@ pub async fn deploy_service(
     // Keep the counter of `service update --force`. Changing it would replace all tasks.
     let force_update = old.spec.task_template.as_ref().and_then(|task| task.force_update);
     spec.task_mut().force_update = Some(force_update.unwrap_or(0));
-    let networks = diff::network_names(client).await?;
+    let networks = crate::network::network_names(client).await?;
     let changed = !diff::changes(&old.spec, &spec, &networks).is_empty();
     // Deploying the same spec again retries a paused update.
     let is_paused = old.update_state().is_some_and(UpdateState::is_paused);

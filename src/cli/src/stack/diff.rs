@@ -7,19 +7,14 @@ use crate::client::{Client, no_such};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image::{familiar_name, with_default_tag};
+use crate::network::network_names;
 use crate::spec_diff::{Difference, differences};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{CompareResponse, Network, ObjectSpec, ServiceSpec, percent_encode};
+use peer_api_types::{CompareResponse, ObjectSpec, ServiceSpec, percent_encode};
 use peer_compose::{FileKind, FileObject};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-
-/// Returns network names by id, so that a reference by name and a reference by id compare as equal.
-pub async fn network_names(client: &Client) -> Result<BTreeMap<String, String>, CliError> {
-    let networks: Vec<Network> = client.get("/networks").await?;
-    Ok(networks.into_iter().map(|network| (network.id, network.name)).collect())
-}
 
 /// Runs `peer stack diff`.
 pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {

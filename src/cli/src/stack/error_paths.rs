@@ -6,8 +6,7 @@ use crate::client::ApiError;
 use crate::console::Console;
 use crate::error::CliError;
 use crate::service::{last_field_name, lookup_field};
-use peer_api_types::{NetworkCreateResponse, WarningCode, Warnings};
-const LOCAL_NETWORKS_WARNING: &str = "TODO remove";
+use peer_api_types::{NetworkCreateResponse, Warnings};
 
 /// Maps a `ServiceSpec` path to the key within a Compose service.
 ///
@@ -146,41 +145,23 @@ pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
 /// without a quorum.
 pub fn print_warnings(warnings: &Warnings, service: &str, console: &mut Console) -> bool {
     for warning in warnings.to_vec() {
-        if warning.code == WarningCode::NetworksAreLocal {
-            print_network_notice(console);
-        } else {
-            let translated = warning.field_and_reason().and_then(|parts| message_with_key(parts, service));
-            console.warn(&translated.unwrap_or(warning.message));
-        }
+        let translated = warning.field_and_reason().and_then(|parts| message_with_key(parts, service));
+        console.warn(&translated.unwrap_or(warning.message));
     }
     warnings.is_pending()
 }
 
-/// Prints the warnings about a new network.
+/// Prints the warnings about a new network. A warning that the agent repeats for every network is
+/// printed once.
 pub fn print_network_warnings(response: &NetworkCreateResponse, console: &mut Console) {
-    let (notices, specific): (Vec<_>, Vec<_>) =
-        response.peer_warnings.iter().partition(|warning| warning.code == WarningCode::NetworksAreLocal);
-    let specific: Vec<&str> = specific.iter().map(|warning| warning.message.as_str()).collect();
-    let text = if notices.is_empty() { &response.warning } else { &specific.join("; ") };
-    if !text.is_empty() {
-        console.warn(text);
-    }
-    if !notices.is_empty() {
-        print_network_notice(console);
-    }
-}
-
-/// Prints the general notice about networks only once, although the agent repeats it for every
-/// network and service.
-fn print_network_notice(console: &mut Console) {
-    console.warn_once(&format!("networks: {LOCAL_NETWORKS_WARNING}"));
+    response.peer_warnings.iter().for_each(|warning| console.warn_once(&warning.message));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::console;
-    use peer_api_types::{ErrorBody, ErrorCode, Warning};
+    use peer_api_types::{ErrorBody, ErrorCode, Warning, WarningCode};
     use peer_compose::{LoadOptions, Variables, load};
     use serde_json::{Value, json};
 
@@ -260,32 +241,27 @@ mod tests {
     }
 
     #[test]
-    fn network_notice_is_printed_once() {
+    fn warning_about_every_network_is_printed_once() {
         let (mut console, _, err) = console(false);
-        let network_response = NetworkCreateResponse {
-            warning: format!("pending: no majority; {LOCAL_NETWORKS_WARNING}"),
-            peer_warnings: vec![
-                Warning::new(WarningCode::Pending, "pending: no majority"),
-                Warning::new(WarningCode::NetworksAreLocal, LOCAL_NETWORKS_WARNING),
-            ],
+        let response = NetworkCreateResponse {
+            peer_warnings: vec![Warning::new(WarningCode::NetworksAreLocal, "unavailable on node1")],
             ..NetworkCreateResponse::default()
         };
-        print_network_warnings(&network_response, &mut console);
-        let service_warnings = Warnings::new(vec![
-            Warning::for_field(WarningCode::NetworksAreLocal, "TaskTemplate.Networks", LOCAL_NETWORKS_WARNING),
-            Warning::for_field(WarningCode::NoEffect, "TaskTemplate.Placement.MaxReplicas", "has no effect"),
-        ]);
-        assert!(!print_warnings(&service_warnings, "web", &mut console));
+        print_network_warnings(&response, &mut console);
+        print_network_warnings(&response, &mut console);
+        assert_eq!(err.text(), "warning: unavailable on node1\n");
+    }
+
+    #[test]
+    fn service_warnings_name_compose_keys() {
+        let (mut console, _, err) = console(false);
+        let ignored = Warning::for_field(WarningCode::NoEffect, "TaskTemplate.Placement.MaxReplicas", "has no effect");
+        assert!(!print_warnings(&Warnings::new(vec![ignored]), "web", &mut console));
         let pending = Warnings::new(vec![Warning::new(WarningCode::Pending, "pending: x")]);
         assert!(print_warnings(&pending, "web", &mut console));
         assert_eq!(
             err.text(),
-            format!(
-                "warning: pending: no majority\n\
-                 warning: networks: {LOCAL_NETWORKS_WARNING}\n\
-                 warning: services.web.deploy.placement.max_replicas_per_node: has no effect\n\
-                 warning: pending: x\n"
-            )
+            "warning: services.web.deploy.placement.max_replicas_per_node: has no effect\nwarning: pending: x\n"
         );
     }
 }

@@ -1,0 +1,162 @@
+//! Probes of the cluster network from any node, for `peer network check`.
+//!
+//! Each request uses one QUIC stream between agents. The client sends [`STREAM_KIND`] and the
+//! request. The server sends the response and closes the stream. Messages have a size limit, and
+//! every step has a timeout.
+
+use crate::agent_handle::AgentHandle;
+use futures_util::future::{BoxFuture, join_all};
+use peer_model::ids::NodeId;
+use peer_model::wire::codec;
+use peer_netd::{ProbeResult, RouterHandle, RouterStats};
+use peer_transport::Net;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// The first byte of a probe stream. It distinguishes the stream from other stream types.
+pub const STREAM_KIND: u8 = 6;
+const MAX_REQUEST_BYTES: usize = 16;
+/// Enough for 10,000 peers.
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
+/// Maximum number of probes that run on this node at the same time.
+const MAX_CONCURRENT_PROBES: usize = 4;
+/// Timeout for a ping, for receiving a request, and for reading the local router's counters.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a node's probes. The router needs up to three seconds, and the pings follow.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// What one node found out about the path to another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathProbe {
+    /// The tunnel works.
+    Works {
+        /// The round-trip time of a small packet.
+        round_trip: Duration,
+        /// The size of the largest packet that arrived, if it was measured.
+        mtu: Option<u16>,
+    },
+    /// The other node's agent responds, but its router does not.
+    TunnelBlocked,
+    /// Neither responds.
+    Blocked,
+}
+
+/// The reason why a node did not run its probes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ProbeError {
+    /// The request did not reach the node, or its response did not arrive.
+    #[error("its agent does not respond")]
+    NoResponse,
+    /// The node is already running the maximum number of probes.
+    #[error("it is busy with other checks")]
+    Busy,
+    /// The node has no router, or the router failed. Holds the reason.
+    #[error("{0}")]
+    Router(String),
+}
+
+/// A node's probes, by the other node.
+pub type ProbeReport = Result<BTreeMap<NodeId, PathProbe>, ProbeError>;
+
+/// Access to the routers of the cluster. It is a trait so that tests can use fake routers.
+pub trait Routers: Send + Sync + 'static {
+    /// Returns the state of this node's router, or `None` if there is none or it does not respond.
+    fn local_stats(&self) -> BoxFuture<'_, Option<RouterStats>>;
+    /// Makes `node` probe all other nodes. It takes at most eight seconds.
+    fn probe(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, ProbeReport>;
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+enum ProbeRequest {
+    /// Tests the agents' connection. The response is `true`.
+    Ping,
+    /// Requests a [`ProbeReport`].
+    Probe,
+}
+
+/// Runs probes on any node and serves other nodes' requests. Cheap to clone.
+#[derive(Clone)]
+pub struct ProbeService {
+    node: NodeId,
+    agent: AgentHandle,
+    net: Net,
+    router: Option<RouterHandle>,
+    running: Arc<Semaphore>,
+}
+
+impl ProbeService {
+    /// Creates the service for the local node `node`, which may have no router.
+    pub fn new(node: NodeId, agent: AgentHandle, net: Net, router: Option<RouterHandle>) -> Self {
+        Self { node, agent, net, router, running: Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES)) }
+    }
+
+    /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
+    pub async fn serve(&self, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
+        let serving = async {
+            let request = timeout(SHORT_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await.ok()?.ok()?;
+            let response = match codec::decode(&request, MAX_REQUEST_BYTES).ok()? {
+                ProbeRequest::Ping => codec::encode(&true),
+                ProbeRequest::Probe => codec::encode(&self.probe_locally().await),
+            };
+            send.write_all(&response).await.ok()?;
+            send.finish().ok()
+        };
+        // The client detects a failure, because it receives no valid response.
+        let _ = timeout(PROBE_TIMEOUT, serving).await;
+    }
+
+    async fn request<T: DeserializeOwned>(&self, node: NodeId, addr: SocketAddr, request: ProbeRequest) -> io::Result<T> {
+        let (mut send, mut recv) = self.net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+        send.write_u8(STREAM_KIND).await?;
+        send.write_all(&codec::encode(&request)).await?;
+        send.finish()?;
+        let response = recv.read_to_end(MAX_RESPONSE_BYTES).await.map_err(io::Error::other)?;
+        codec::decode(&response, MAX_RESPONSE_BYTES).map_err(io::Error::other)
+    }
+
+    async fn probe_locally(&self) -> ProbeReport {
+        let _permit = self.running.try_acquire().map_err(|_| ProbeError::Busy)?;
+        let router = self.router.as_ref().ok_or_else(|| ProbeError::Router("it has no router".to_owned()))?;
+        let results = router.probe().await.map_err(|error| ProbeError::Router(error.to_string()))?;
+        let classify = |(node, result): (NodeId, ProbeResult)| async move {
+            let probe = match result.round_trip {
+                Some(round_trip) => PathProbe::Works { round_trip, mtu: result.mtu },
+                None if self.ping(node).await => PathProbe::TunnelBlocked,
+                None => PathProbe::Blocked,
+            };
+            (node, probe)
+        };
+        Ok(join_all(results.into_iter().map(classify)).await.into_iter().collect())
+    }
+
+    /// Returns whether the agent of `node` responds.
+    async fn ping(&self, node: NodeId) -> bool {
+        let addr = self.agent.query(move |core| Some(core.query().node(node)?.description?.addr)).await;
+        let Ok(Some(addr)) = addr else { return false };
+        matches!(timeout(SHORT_TIMEOUT, self.request(node, addr, ProbeRequest::Ping)).await, Ok(Ok(true)))
+    }
+}
+
+impl Routers for ProbeService {
+    fn local_stats(&self) -> BoxFuture<'_, Option<RouterStats>> {
+        Box::pin(async { timeout(SHORT_TIMEOUT, self.router.as_ref()?.stats()).await.ok()?.ok() })
+    }
+
+    fn probe(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, ProbeReport> {
+        let probing = async move {
+            if node == self.node {
+                return self.probe_locally().await;
+            }
+            self.request(node, addr, ProbeRequest::Probe).await.unwrap_or(Err(ProbeError::NoResponse))
+        };
+        Box::pin(async { timeout(PROBE_TIMEOUT, probing).await.unwrap_or(Err(ProbeError::NoResponse)) })
+    }
+}

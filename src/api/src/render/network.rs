@@ -1,0 +1,202 @@
+//! Docker's `NetworkResource`, and the addresses of services and tasks.
+
+use super::version;
+use peer_api_types::{
+    Ipam, IpamConfig, IpamOptions, Network, NetworkAttachment, NetworkCreateRequest, NetworkDriver, Scope,
+    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp,
+};
+use peer_core::view::NetworkView;
+use peer_model::ids::ObjectId;
+use peer_model::network::Addresses;
+use peer_model::spec::HOST_NETWORK;
+use std::collections::BTreeMap;
+
+/// The driver of cluster networks.
+pub const OVERLAY: &str = "overlay";
+
+/// Renders Docker's `NetworkResource`.
+pub fn network(view: &NetworkView) -> Network {
+    let spec = spec(view);
+    Network {
+        name: view.object.name.clone(),
+        id: view.object.id.to_string(),
+        created: view.object.created.rfc3339(),
+        scope: Scope::Swarm,
+        driver: OVERLAY.to_owned(),
+        enable_ipv4: spec.enable_ipv4.unwrap_or(true),
+        enable_ipv6: spec.enable_ipv6.unwrap_or(false),
+        ipam: Ipam { config: Some(allocated_subnets(view, &spec)), ..Ipam::docker_default() },
+        internal: spec.internal.unwrap_or(false),
+        attachable: spec.attachable.unwrap_or(false),
+        ingress: view.is_ingress,
+        options: spec.options.unwrap_or_default(),
+        labels: spec.labels.unwrap_or_default(),
+        peer_subnet_error: view.subnet_error.clone(),
+        ..Network::default()
+    }
+}
+
+/// Renders the predefined `host` network, which Swarm also reports with scope `swarm`.
+pub fn host_network() -> Network {
+    Network {
+        name: HOST_NETWORK.to_owned(),
+        id: HOST_NETWORK.to_owned(),
+        created: "0001-01-01T00:00:00Z".to_owned(),
+        scope: Scope::Swarm,
+        driver: "host".to_owned(),
+        enable_ipv4: true,
+        ipam: Ipam::docker_default(),
+        ..Network::default()
+    }
+}
+
+fn spec(view: &NetworkView) -> NetworkCreateRequest {
+    serde_json::from_str(&view.object.spec_json).unwrap_or_default()
+}
+
+/// Returns the subnets that a request names. Some clients send an entry without a subnet.
+pub fn requested_subnets(spec: &NetworkCreateRequest) -> Vec<IpamConfig> {
+    let configs = spec.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
+    configs.filter(|config| config.subnet.as_ref().is_some_and(|subnet| !subnet.is_empty())).cloned().collect()
+}
+
+/// Returns the requested subnets, with the IPv4 subnet and gateway that the leader has allocated.
+fn allocated_subnets(view: &NetworkView, spec: &NetworkCreateRequest) -> Vec<IpamConfig> {
+    let (ipv6, mut ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec).into_iter().partition(IpamConfig::is_ipv6);
+    if let Some(allocated) = &view.subnet {
+        let (subnet, gateway) = (Some(allocated.prefix.to_string()), Some(allocated.gateway.to_string()));
+        ipv4 = vec![IpamConfig { subnet, gateway, ..ipv4.pop().unwrap_or_default() }];
+    }
+    [ipv4, ipv6].concat()
+}
+
+/// Renders the form of a network that Swarm embeds in a task.
+fn swarm_network(view: &NetworkView) -> SwarmNetwork {
+    let spec = spec(view);
+    let ipam_options = |configs: Vec<IpamConfig>| IpamOptions {
+        driver: NetworkDriver { name: "default".to_owned(), ..NetworkDriver::default() },
+        configs: configs
+            .into_iter()
+            .map(|config| SwarmIpamConfig { subnet: config.subnet, range: config.ip_range, gateway: config.gateway })
+            .collect(),
+    };
+    let driver = NetworkDriver { name: OVERLAY.to_owned(), options: spec.options.clone().unwrap_or_default() };
+    SwarmNetwork {
+        id: view.object.id.to_string(),
+        version: version(view.index),
+        created_at: view.object.created.rfc3339(),
+        updated_at: view.object.updated.rfc3339(),
+        spec: SwarmNetworkSpec {
+            name: view.object.name.clone(),
+            labels: view.object.labels.clone(),
+            driver_configuration: driver.clone(),
+            internal: spec.internal.unwrap_or(false),
+            attachable: spec.attachable.unwrap_or(false),
+            ingress: view.is_ingress,
+            ipam_options: ipam_options(requested_subnets(&spec)),
+            scope: Scope::Swarm,
+        },
+        driver_state: driver,
+        ipam_options: ipam_options(allocated_subnets(view, &spec)),
+    }
+}
+
+/// The networks by id, for rendering the addresses of many services or tasks.
+#[derive(Default)]
+pub struct NetworkIndex<'a> {
+    views: BTreeMap<ObjectId, &'a NetworkView>,
+    /// Cache of the networks that tasks embed.
+    rendered: BTreeMap<ObjectId, SwarmNetwork>,
+}
+
+impl<'a> NetworkIndex<'a> {
+    /// Indexes `networks`.
+    pub fn new(networks: &'a [NetworkView]) -> Self {
+        Self { views: networks.iter().map(|view| (view.object.id, view)).collect(), rendered: BTreeMap::new() }
+    }
+
+    /// Renders a service's `Endpoint.VirtualIPs`.
+    pub fn virtual_ips(&self, addresses: &Addresses) -> Vec<VirtualIp> {
+        let render = |(view, addr): (&NetworkView, String)| VirtualIp { network_id: view.object.id.to_string(), addr };
+        self.resolve(addresses).into_iter().map(render).collect()
+    }
+
+    /// Renders a task's `NetworksAttachments`.
+    pub fn attachments(&mut self, addresses: &Addresses) -> Vec<NetworkAttachment> {
+        let mut attachments = Vec::new();
+        for (view, address) in self.resolve(addresses) {
+            let network = self.rendered.entry(view.object.id).or_insert_with(|| swarm_network(view)).clone();
+            attachments.push(NetworkAttachment { network, addresses: vec![address] });
+        }
+        attachments
+    }
+
+    /// Returns each address in CIDR notation with its network. As in Swarm, the ingress network
+    /// comes first. Addresses on removed networks are omitted.
+    fn resolve(&self, addresses: &Addresses) -> Vec<(&'a NetworkView, String)> {
+        let resolved = addresses.iter().filter_map(|(id, address)| {
+            let view = *self.views.get(id)?;
+            let prefix = view.subnet.as_ref().map(|subnet| subnet.prefix).filter(|prefix| prefix.contains(address))?;
+            Some((view, format!("{address}/{}", prefix.prefix_len())))
+        });
+        let mut resolved: Vec<_> = resolved.collect();
+        resolved.sort_by_key(|(view, _)| (!view.is_ingress, &view.object.name));
+        resolved
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::views;
+    use serde_json::json;
+
+    const SPEC: &str = r#"{"Name":"front","Driver":"overlay","IPAM":null,"Options":null,"Attachable":true}"#;
+
+    #[test]
+    fn network_has_all_docker_fields() {
+        let network = json!(network(&views::network(SPEC, 1)));
+        assert_eq!((&network["Scope"], &network["Driver"]), (&json!("swarm"), &json!("overlay")));
+        let config = json!([{ "Subnet": "10.200.1.0/24", "Gateway": "10.200.1.1" }]);
+        assert_eq!(network["IPAM"], json!({ "Driver": "default", "Options": null, "Config": config }));
+        assert_eq!((&network["Attachable"], &network["Options"]), (&json!(true), &json!({})));
+        // These fields appear in a response recorded from Swarm.
+        for key in
+            ["Name", "Id", "Created", "EnableIPv6", "Internal", "Ingress", "ConfigFrom", "ConfigOnly", "Containers"]
+        {
+            assert!(network.get(key).is_some(), "{key}");
+        }
+    }
+
+    #[test]
+    fn requested_range_and_ipv6_subnet_are_kept() {
+        let spec = r#"{"Name":"n","IPAM":{"Config":[{"Subnet":"fd00::/64"},{"Subnet":"10.200.1.0/24","IPRange":"10.200.1.0/25"}]}}"#;
+        let ipv4 = json!({ "Subnet": "10.200.1.0/24", "IPRange": "10.200.1.0/25", "Gateway": "10.200.1.1" });
+        assert_eq!(json!(network(&views::network(spec, 1)).ipam.config), json!([ipv4, { "Subnet": "fd00::/64" }]));
+    }
+
+    #[test]
+    fn addresses_match_recorded_swarm_response() {
+        let networks = [views::network(SPEC, 1), views::ingress()];
+        let [front, ingress] = [0, 1].map(|n| networks[n].object.id);
+        let addresses = [(front, [10, 200, 1, 7]), (ingress, [10, 200, 0, 9]), (ObjectId::from_u128(1), [10, 9, 9, 9])];
+        let addresses = addresses.map(|(network, address)| (network, address.into())).into();
+        let mut index = NetworkIndex::new(&networks);
+        assert_eq!(
+            json!(index.virtual_ips(&addresses)),
+            json!([{ "NetworkID": ingress.to_string(), "Addr": "10.200.0.9/24" },
+                { "NetworkID": front.to_string(), "Addr": "10.200.1.7/24" }])
+        );
+        let attachments = json!(index.attachments(&addresses));
+        assert_eq!(attachments[0]["Network"]["Spec"]["Ingress"], true);
+        let (time, default) = (views::NOW.rfc3339(), json!({ "Name": "default" }));
+        let network = json!({
+            "ID": front.to_string(), "Version": { "Index": networks[0].index.0 }, "CreatedAt": time, "UpdatedAt": time,
+            "Spec": { "Name": "front", "Labels": {}, "DriverConfiguration": { "Name": "overlay" }, "Attachable": true,
+                "IPAMOptions": { "Driver": default }, "Scope": "swarm" },
+            "DriverState": { "Name": "overlay" },
+            "IPAMOptions": { "Driver": default, "Configs": [{ "Subnet": "10.200.1.0/24", "Gateway": "10.200.1.1" }] },
+        });
+        assert_eq!(attachments[1], json!({ "Network": network, "Addresses": ["10.200.1.7/24"] }));
+    }
+}

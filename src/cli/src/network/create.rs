@@ -1,0 +1,101 @@
+//! `peer network create`.
+
+use crate::client::Client;
+use crate::console::Console;
+use crate::error::CliError;
+use crate::service::parse_pair;
+use clap::Args;
+use peer_api_types::{Ipam, IpamConfig, NetworkCreateRequest, NetworkCreateResponse, Scope};
+
+const EXAMPLES: &str = "\
+Examples:
+  peer network create front
+  peer network create --internal back               no access to the outside
+  peer network create --attachable tools            allow docker run --network tools
+  peer network create --subnet 10.9.0.0/24 legacy";
+
+/// Create a network that spans the cluster
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct CreateArgs {
+    /// Name of the network
+    #[arg(value_name = "NETWORK")]
+    name: String,
+    /// Network driver; cluster networks use overlay
+    #[arg(short, long, value_name = "DRIVER", default_value = "overlay")]
+    driver: String,
+    /// Allow standalone containers to attach
+    #[arg(long)]
+    attachable: bool,
+    /// Give no access to the outside
+    #[arg(long)]
+    internal: bool,
+    /// Subnet of the network (default: the next free subnet of the address pools)
+    #[arg(long, value_name = "CIDR")]
+    subnet: Vec<String>,
+    /// Gateway within the subnet
+    #[arg(long, value_name = "IP", requires = "subnet")]
+    gateway: Vec<String>,
+    /// Allocate addresses only from this part of the subnet
+    #[arg(long, value_name = "CIDR", requires = "subnet")]
+    ip_range: Vec<String>,
+    /// Never allocate this address of the subnet (repeatable)
+    #[arg(long, value_name = "NAME=IP", value_parser = parse_pair, requires = "subnet")]
+    aux_address: Vec<(String, String)>,
+    /// Enable IPv6, which works only between containers on the same node
+    #[arg(long)]
+    ipv6: bool,
+    /// Add a label (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    label: Vec<(String, String)>,
+    /// Set a driver option (repeatable)
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    opt: Vec<(String, String)>,
+}
+
+impl CreateArgs {
+    fn to_request(&self) -> Result<NetworkCreateRequest, CliError> {
+        Ok(NetworkCreateRequest {
+            name: Some(self.name.clone()),
+            driver: Some(self.driver.clone()),
+            scope: Some(Scope::Swarm),
+            enable_ipv6: self.ipv6.then_some(true),
+            ipam: Some(Ipam { config: Some(self.subnets()?), ..Ipam::default() }),
+            internal: Some(self.internal),
+            attachable: Some(self.attachable),
+            options: Some(self.opt.iter().cloned().collect()),
+            labels: Some(self.label.iter().cloned().collect()),
+            ..NetworkCreateRequest::default()
+        })
+    }
+
+    /// Assigns the address flags to the subnet of their IP version. The agent validates the rest.
+    fn subnets(&self) -> Result<Vec<IpamConfig>, CliError> {
+        let is_same_version = |a: &str, b: &str| a.contains(':') == b.contains(':');
+        let mut addresses = self.gateway.iter().chain(&self.ip_range).chain(self.aux_address.iter().map(|(_, ip)| ip));
+        if let Some(address) = addresses.find(|address| !self.subnet.iter().any(|net| is_same_version(net, address))) {
+            return Err(CliError::usage(format!("{address} needs a --subnet of the same IP version")));
+        }
+        let config = |subnet: &String| {
+            let find = |values: &[String]| values.iter().rfind(|value| is_same_version(subnet, value)).cloned();
+            let (gateway, ip_range) = (find(&self.gateway), find(&self.ip_range));
+            let mut config = IpamConfig { subnet: Some(subnet.clone()), gateway, ip_range, ..IpamConfig::default() };
+            let auxiliary = self.aux_address.iter().filter(|(_, address)| is_same_version(subnet, address));
+            config.set_auxiliary_addresses(auxiliary.cloned().collect());
+            config
+        };
+        Ok(self.subnet.iter().map(config).collect())
+    }
+}
+
+/// Runs `peer network create`.
+pub async fn create(args: &CreateArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let response = client.post::<NetworkCreateResponse>("/networks/create", &args.to_request()?).await;
+    let response = response.map_err(|error| match error.body().and_then(|body| body.field_and_reason()) {
+        Some(("Driver", reason)) => CliError::new(format!("--driver: {reason}")),
+        Some(("IPAM.Config", reason)) => CliError::new(reason),
+        _ => error.into(),
+    })?;
+    response.peer_warnings.iter().for_each(|warning| console.warn(&warning.message));
+    console.line(&response.id)
+}
