@@ -87,3 +87,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The p95 latency of engine calls on {{ $labels.instance }} is above 10 s"
+      - alert: PeerNetworkUnreachable
+        expr: peer_network_unreachable_nodes > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach other nodes on the cluster network"
+          description: "`peer network check` shows what is blocked and which port to open."
+      - alert: PeerNetworkRouterFailing
+        expr: peer_network_router_failing == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot configure the cluster network"
+          description: "`peer status` on that node and its log show the cause."
+      - alert: PeerNetworkAlmostFull
+        expr: max by (job, network) (peer_network_addresses_used / peer_network_addresses_capacity) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Network {{ $labels.network }} has few free addresses"
+          description: "New tasks stay pending when it is full. Move services to a network with a larger subnet."

@@ -22,6 +22,7 @@ mod docker_replay;
 mod engine_conformance;
 mod events;
 mod logging;
+mod networks;
 mod peer_cli;
 mod remote_api;
 mod security;

@@ -177,7 +177,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     );
     let Output { code, stdout, stderr } = cli.try_run(0, deploy).await;
     assert!(code == Some(0) && stderr.contains("services.worker.build: not supported"), "{stderr}");
-    let network_warnings = stderr.matches("names resolve only between containers on the same node").count();
+    let network_warnings = stderr.matches("the cluster network is unavailable").count();
     assert_eq!(network_warnings, 1, "the warning should be printed once for all networks: {stderr}");
     let position = |needle: &str| stdout.find(needle).unwrap_or_else(|| panic!("no {needle:?} in {stdout}"));
     assert!(

@@ -95,7 +95,9 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
         !node1.config.data_dir.join("member.json").exists() && !node1.config.data_dir.join("identity.json").exists()
     );
 
-    let output = node1.expect_success(&format!("swarm init --advertise-addr {}", node1.config.listen.ip())).await;
+    node1.expect_failure("swarm init --default-addr-pool 10.20.0.0/24", "too small").await;
+    let init = format!("swarm init --default-addr-pool 10.20.0.0/16 --advertise-addr {}", node1.config.listen.ip());
+    let output = node1.expect_success(&init).await;
     assert!(output.contains("is now a manager"), "{output}");
     let (token, addr) = parse_join_command(&output);
     assert_eq!(addr, node1.config.listen.to_string());
@@ -110,6 +112,8 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     let (node1, node2) = (Node::start(node1).await, Node::start(node2).await);
     wait_for_output(&mut node1.docker("node ls"), |text| text.matches("Ready").count() == 2 && text.contains("Leader"))
         .await;
+    let pools = "info --format {{.Swarm.Cluster.DefaultAddrPool}}{{.Swarm.Cluster.SubnetSize}}";
+    wait_for_output(&mut node2.docker(pools), |text| text.trim() == "[10.20.0.0/16]24").await;
 
     // A node that leaves returns to standby immediately and can join again.
     node2.expect_success("swarm leave --force").await;

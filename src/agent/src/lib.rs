@@ -240,6 +240,7 @@ impl Agent {
                 logs: Arc::new(logs.clone()),
                 mesh: mesh.clone(),
                 node_stats: node_stats.clone(),
+                routers: Arc::new(probes.clone()),
             };
             let dashboard = serve_dashboard(config.dashboard, &dir, sources, stop.clone()).await?;
             let dashboard_url = dashboard.map(|dashboard| dashboard.link(addr.ip()));

@@ -113,7 +113,12 @@ impl ProbeService {
         let _ = timeout(PROBE_TIMEOUT, serving).await;
     }
 
-    async fn request<T: DeserializeOwned>(&self, node: NodeId, addr: SocketAddr, request: ProbeRequest) -> io::Result<T> {
+    async fn request<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+        request: ProbeRequest,
+    ) -> io::Result<T> {
         let (mut send, mut recv) = self.net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
         send.write_u8(STREAM_KIND).await?;
         send.write_all(&codec::encode(&request)).await?;

@@ -1,6 +1,8 @@
 //! Route table of the API.
 
-use super::handlers::{cert, cluster_network, events, logs, network, node, object, peer, service, standalone, swarm, system, task};
+use super::handlers::{
+    cert, cluster_network, events, logs, network, node, object, peer, service, standalone, swarm, system, task,
+};
 use super::request::{self, ParsedRequest};
 use super::request_id;
 use super::response::{ApiError, ApiResult};

@@ -12,7 +12,9 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use peer_api_types::{self as api, ClusterNetworkSettings, EmptyResponse, ErrorCode, InitRequest, JoinRequest, LocalNodeState, SwarmInfo};
+use peer_api_types::{
+    self as api, ClusterNetworkSettings, EmptyResponse, ErrorCode, InitRequest, JoinRequest, LocalNodeState, SwarmInfo,
+};
 use peer_model::ids::NodeId;
 use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
@@ -183,7 +185,8 @@ fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     // Docker's default mask length applies only together with a pool.
     let is_chosen = |size: &u32| *size != 0 && (*size != SWARM_SUBNET_SIZE || default_addr_pool.is_some());
     let subnet_size = Some(body.subnet_size).filter(is_chosen);
-    let network = NetworkSettingsChange::parse(&ClusterNetworkSettings { default_addr_pool, subnet_size, encrypted: None })?;
+    let network =
+        NetworkSettingsChange::parse(&ClusterNetworkSettings { default_addr_pool, subnet_size, encrypted: None })?;
     check_data_path(body.data_path_addr.as_deref(), body.data_path_port)?;
     if swarm_settings::task_history_limit(&spec).is_some_and(|limit| !limit.is_null()) {
         return Err(ApiError::unsupported(

@@ -9,12 +9,13 @@
 //! - `auth` enforces these rules.
 //! - `snapshot` and `stream` send the cluster state to the web UI in `assets/`. `details` serves
 //!   data on demand, and `actions` applies changes.
-//! - `metrics` serves Prometheus metrics.
+//! - `metrics` serves Prometheus metrics. It shares `address_use` with `snapshot`.
 //! - [`node_stats`] reads resource usage and reachability from any node.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod actions;
+mod address_use;
 mod auth;
 mod details;
 mod metrics;
@@ -41,6 +42,7 @@ use hyper_util::service::TowerToHyperService;
 use peer_api::agent_handle::AgentHandle;
 use peer_api::events::EventLog;
 use peer_api::logs::LogSource;
+use peer_api::network_probe::Routers;
 use peer_api::request_id;
 use peer_mesh::DataPlane;
 use peer_runtime::accept_loop;
@@ -95,6 +97,8 @@ pub struct DashboardSources {
     pub mesh: Arc<dyn DataPlane>,
     /// Reads resource usage and peer reachability from any node.
     pub node_stats: NodeStats,
+    /// Reads the counters of this node's router.
+    pub routers: Arc<dyn Routers>,
 }
 
 struct DashboardState {
@@ -104,6 +108,7 @@ struct DashboardState {
     recorder: Arc<MetricsRecorder>,
     logs: Arc<dyn LogSource>,
     node_stats: NodeStats,
+    routers: Arc<dyn Routers>,
     broadcaster: Broadcaster,
     authorizer: Authorizer,
 }
@@ -122,10 +127,20 @@ pub async fn serve(
     let listener =
         TcpListener::bind(addr).await.with_context(|| format!("--dashboard {addr}: cannot listen on this address"))?;
     let addr = listener.local_addr()?;
-    let DashboardSources { agent, counters, recorder, events, logs, mesh, node_stats } = sources;
+    let DashboardSources { agent, counters, recorder, events, logs, mesh, node_stats, routers } = sources;
     let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());
     let authorizer = Authorizer::new(addr, token.clone());
-    let state = Arc::new(DashboardState { agent, counters, recorder, logs, mesh, node_stats, broadcaster, authorizer });
+    let state = Arc::new(DashboardState {
+        agent,
+        counters,
+        recorder,
+        logs,
+        mesh,
+        node_stats,
+        routers,
+        broadcaster,
+        authorizer,
+    });
     let router = Router::new()
         .route("/", get(|| asset("text/html; charset=utf-8", include_str!("assets/index.html"))))
         .route("/dashboard.css", get(|| asset("text/css; charset=utf-8", include_str!("assets/dashboard.css"))))

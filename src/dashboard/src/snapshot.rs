@@ -3,10 +3,12 @@
 //! A snapshot is built from the core's views and node usage. It never includes a spec's environment
 //! or container labels.
 
+use crate::address_use::{self, AddressUse};
 use crate::node_stats::Usage;
 use peer_api::Snapshot;
-use peer_core::view::{ClusterView, NodeView, ServiceView, TaskView};
+use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView};
 use peer_model::ids::NodeId;
+use peer_model::network::{Addresses, NetworkSupport};
 use peer_model::node::{EngineState, Liveness};
 use peer_model::spec::{Mode, Order, PublishMode};
 use peer_model::task::Slot;
@@ -20,19 +22,24 @@ const CPU_STEP: u64 = 100;
 const MEMORY_STEP: u64 = 1 << 26;
 
 /// JSON values by key. The keys are `cluster`, `node/ID`, `usage/ID` (a node's resource usage),
-/// `service/ID` and `task/ID`.
+/// `network/ID`, `service/ID` and `task/ID`.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct DashboardSnapshot(pub BTreeMap<String, Value>);
 
 impl DashboardSnapshot {
     /// Builds a snapshot. Usage is included only for nodes that are alive.
     pub fn build(snapshot: &Snapshot, usage: &BTreeMap<NodeId, Usage>) -> Self {
-        let mut entries = BTreeMap::from([("cluster".to_owned(), cluster(&snapshot.cluster))]);
+        let mut entries = BTreeMap::from([("cluster".to_owned(), cluster(snapshot))]);
         entries.extend(snapshot.nodes.iter().map(|n| (format!("node/{}", n.id), node(n))));
         let is_alive = |id: &NodeId| snapshot.node(*id).is_some_and(|node| node.liveness == Liveness::Alive);
         entries.extend(
             usage.iter().filter(|(id, _)| is_alive(id)).map(|(id, u)| (format!("usage/{id}"), resource_usage(u))),
         );
+        let uses = address_use::by_network(snapshot);
+        for view in &snapshot.networks {
+            let addresses = uses.get(&view.object.id).copied().unwrap_or_default();
+            entries.insert(format!("network/{}", view.object.id), network(view, addresses));
+        }
         entries.extend(snapshot.services.iter().map(|s| (format!("service/{}", s.service.id), service(s))));
         entries.extend(snapshot.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))));
         Self(entries)
@@ -47,7 +54,8 @@ impl DashboardSnapshot {
     }
 }
 
-fn cluster(view: &ClusterView) -> Value {
+fn cluster(snapshot: &Snapshot) -> Value {
+    let (view, network) = (&snapshot.cluster, &snapshot.network_status);
     let leader = view.leader.map(|(node, term)| json!({"node": node.to_string(), "term": term.round}));
     json!({
         "id": view.id.to_string(),
@@ -60,7 +68,29 @@ fn cluster(view: &ClusterView) -> Value {
         "epoch": view.voter_set_epoch,
         "quorum": view.has_quorum,
         "diskError": view.disk_error,
+        "encrypted": network.settings.encrypted,
+        "unreachable": network.unreachable.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "routerError": network.failure,
     })
+}
+
+fn network(view: &NetworkView, addresses: AddressUse) -> Value {
+    let subnet = view.subnet.as_ref();
+    json!({
+        "id": view.object.id.to_string(),
+        "name": view.object.name,
+        "subnet": subnet.map(|subnet| subnet.prefix.to_string()),
+        "subnetError": view.subnet_error,
+        "internal": subnet.is_some_and(|subnet| subnet.internal),
+        "attachable": subnet.is_some_and(|subnet| subnet.attachable),
+        "used": addresses.used,
+        "capacity": addresses.capacity,
+    })
+}
+
+/// Renders addresses as an object whose keys are network ids.
+fn addresses(addresses: &Addresses) -> Value {
+    addresses.iter().map(|(network, address)| (network.to_string(), address.to_string())).collect()
 }
 
 fn node(view: &NodeView) -> Value {
@@ -75,6 +105,10 @@ fn node(view: &NodeView) -> Value {
         EngineState::Unreachable(reason) => Some(reason.clone()),
         EngineState::Unknown | EngineState::Ready => None,
     });
+    let network_error = description.and_then(|d| match &d.network {
+        NetworkSupport::Unavailable(reason) => Some(reason),
+        NetworkSupport::Available(_) => None,
+    });
     json!({
         "id": view.id.to_string(),
         "name": description.map_or_else(|| view.id.to_string(), |d| d.hostname.clone()),
@@ -86,6 +120,7 @@ fn node(view: &NodeView) -> Value {
         "engine": description.map(|d| d.engine_version.clone()),
         "agent": description.map(|d| d.agent_version.clone()),
         "engineError": engine_error,
+        "networkError": network_error,
         "cpus": description.map(|d| d.nano_cpus),
         "memory": description.map(|d| d.memory_bytes),
         "labels": view.spec.labels,
@@ -127,6 +162,7 @@ fn service(view: &ServiceView) -> Value {
         "desired": view.desired_now(),
         "image": view.spec.task.container.image,
         "ports": view.service.ports.iter().map(port).collect::<Vec<_>>(),
+        "virtualIps": addresses(&view.virtual_ips),
         "rollout": rollout,
         "pending": view.pending.map(|note| note.to_string()),
         "previous": view.service.previous.is_some(),
@@ -156,6 +192,7 @@ fn task(view: &TaskView) -> Value {
         "error": status.map(|s| s.error.clone()).filter(|e| !e.is_empty()),
         "note": Some(&view.task.message).filter(|m| !m.is_empty()),
         "since": millis(status.map_or(view.task.created, |s| s.since)),
+        "addresses": addresses(&view.task.addresses),
         "current": view.up_to_date,
     })
 }

@@ -353,6 +353,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         ("services", "document.querySelector('tbody a')"),
         ("service/greeters", "document.querySelector('[data-part=events] tbody tr')"),
         ("node/node2", "document.querySelector('[data-part=network] tbody tr')"),
+        ("networks", "/ingress\\s+10\\./.test(document.querySelector('[data-part=networks] tbody')?.innerText)"),
         ("voters", "document.querySelector('tbody tr')"),
         ("events", "document.querySelector('[data-part=events] tbody tr')"),
     ];

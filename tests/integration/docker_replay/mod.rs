@@ -19,12 +19,10 @@ const OMITTED_FIELDS: &[(&str, &str)] = &[
     ("TLSInfo.CertIssuer", "nodes are authenticated by id, not by certificate subject"),
     ("Plugins.", "depends on the engine"),
     ("SecurityOptions", "depends on the engine"),
-    ("IPAM.Config", "each node's engine chooses the addresses of its bridge"),
     ("ContainerSpec.Isolation", "Windows only; the CLI does not show it"),
     ("TaskTemplate.Runtime", "returned only if the client set it; the CLI does not read it"),
     ("Placement.Platforms", "the CLI fills this in from the registry's response"),
-    ("NetworksAttachments", "the bridge is node-local, so its addresses are meaningless on other nodes"),
-    ("Endpoint.VirtualIPs", "there are no virtual addresses"),
+    ("NetworksAttachments", "tasks on the demo engine have no addresses"),
     // The CLI reads these only for `docker swarm update`, which `peer` rejects.
     ("Spec.Raft", "peer does not use Raft"),
     ("Spec.EncryptionConfig", "peer has no autolock"),

@@ -42,7 +42,9 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
             && filters.equals("runtime", "container");
         if included {
             let rows = rows(view);
-            listed.extend(rows.iter().filter(|row| matches(&filters, row)).map(|row| task(row, &mut templates, &mut networks)));
+            listed.extend(
+                rows.iter().filter(|row| matches(&filters, row)).map(|row| task(row, &mut templates, &mut networks)),
+            );
         }
     }
     response::ok(&listed)

@@ -5,8 +5,8 @@ use super::{tls_info, version};
 use crate::backend::Snapshot;
 use peer_api_types::{
     self as api, CaConfig, ClusterStatus, DispatcherConfig, EncryptionConfig, JoinTokens, LeaderSummary,
-    LocalNodeState, NetworkStatus, NodeCounts, NodeState, NodeSummary, OrchestrationConfig, PendingWrite, RaftConfig, RemoteManager,
-    StringMap, Swarm, SwarmInfo, SwarmSpec, TaskDefaults,
+    LocalNodeState, NetworkStatus, NodeCounts, NodeState, NodeSummary, OrchestrationConfig, PendingWrite, RaftConfig,
+    RemoteManager, StringMap, Swarm, SwarmInfo, SwarmSpec, TaskDefaults,
 };
 use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
 use peer_model::ids::NodeId;

@@ -8,7 +8,12 @@ use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;
 
 /// Renders a service. `with_status` adds task counts. For `insert_defaults`, see [`spec::spec`].
-pub fn service(view: &ServiceView, networks: &NetworkIndex<'_>, with_status: bool, insert_defaults: bool) -> Service<RawObject, RawObject> {
+pub fn service(
+    view: &ServiceView,
+    networks: &NetworkIndex<'_>,
+    with_status: bool,
+    insert_defaults: bool,
+) -> Service<RawObject, RawObject> {
     let rendered_spec = spec::spec(&view.spec_json, insert_defaults);
     Service {
         id: view.service.id.to_string(),

@@ -1,7 +1,9 @@
 //! Test fixtures for the core's view types.
 
 use crate::backend::Snapshot;
-use peer_core::view::{ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView, StartTime, TaskView};
+use peer_core::view::{
+    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView, StartTime, TaskView,
+};
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Ipv4Net, NetworkSettings, NetworkSupport, NodeNetwork, Subnet};
 use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};

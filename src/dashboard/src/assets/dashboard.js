@@ -2,7 +2,15 @@
 // rendered from it. Elements are updated in place, which preserves selection, focus and typed input.
 "use strict";
 
-const model = { cluster: null, node: new Map(), usage: new Map(), service: new Map(), task: new Map(), events: [] };
+const model = {
+  cluster: null,
+  node: new Map(),
+  usage: new Map(),
+  network: new Map(),
+  service: new Map(),
+  task: new Map(),
+  events: [],
+};
 const MAX_EVENTS = 500;
 const main = document.getElementById("main");
 const $ = (id) => document.getElementById(id);
@@ -83,13 +91,15 @@ function handleMessage(event) {
   if (!data) return;
   if (name === "events") return addEvents(JSON.parse(data));
   if (name === "snapshot") {
-    for (const kind of ["node", "usage", "service", "task"]) model[kind].clear();
+    for (const kind of ["node", "usage", "network", "service", "task"]) model[kind].clear();
     for (const group of tasksByNode.values()) group.clear();
   }
   for (const [key, value] of Object.entries(JSON.parse(data))) {
     const [kind, id] = key.split("/");
-    if (key === "cluster") model.cluster = value;
-    else if (model[kind] instanceof Map) applyEntry(kind, id, value);
+    if (key === "cluster") {
+      for (const node of [...(model.cluster?.unreachable || []), ...value.unreachable]) stale.nodes.add(node);
+      model.cluster = value;
+    } else if (model[kind] instanceof Map) applyEntry(kind, id, value);
   }
   if (name === "snapshot") stale.all = true;
   scheduleRender();
@@ -198,6 +208,7 @@ function render() {
   if (view === "services") renderServices();
   else if (view === "service") renderService(name);
   else if (view === "node") renderNode(name);
+  else if (view === "networks") renderNetworks();
   else if (view === "voters") renderVoters();
   else if (view === "events") renderEvents();
   else renderCluster();
@@ -529,6 +540,7 @@ const nodeStatusText = (node) =>
         ? "suspect: not responding"
         : node.status) +
   lastSeenText(node) +
+  (model.cluster.unreachable.includes(node.id) ? "; unreachable on the cluster network" : "") +
   (node.blockedPorts && Object.keys(node.blockedPorts).length
     ? `; port ${Object.keys(node.blockedPorts).join(", ")} is already in use on this node`
     : "");
@@ -643,9 +655,12 @@ function renderService(name) {
       createElement("p"),
       createElement("progress", { max: 1, value: 0, "aria-label": "slots updated" }),
       createElement("p", { class: "reason" }),
+      createElement("p"),
     ),
   );
-  const [, summary, rollout, bar, pending] = about.children;
+  const [, summary, rollout, bar, pending, virtualIps] = about.children;
+  const virtualIpsText = addressesText(service.virtualIps);
+  setText(virtualIps, virtualIpsText && "Virtual IPs: " + virtualIpsText);
   setText(
     summary,
     `${service.mode}, ${service.running} of ${service.desired} running · ${service.image}${service.ports.length ? " · " + portsText(service) : ""}`,
@@ -681,14 +696,14 @@ function renderService(name) {
       "section",
       {},
       createElement("h2", {}, "Tasks"),
-      createTable("Task", "Image", "Node", "Desired state", "State", "Since", "Reason"),
+      createTable("Task", "Image", "Node", "Desired state", "State", "Since", "Addresses", "Reason"),
     ),
   );
   syncChildren(
     rows.querySelector("tbody"),
     tasks,
     (task) => task.id,
-    () => createElement("tr", {}, ...Array.from({ length: 7 }, () => createElement("td"))),
+    () => createElement("tr", {}, ...Array.from({ length: 8 }, () => createElement("td"))),
     (row, task) => {
       const node = model.node.get(task.node);
       [
@@ -698,6 +713,7 @@ function renderService(name) {
         task.desired,
         stateText(task),
         new Date(task.since).toLocaleTimeString(),
+        hasEnded(task) ? "" : addressesText(task.addresses),
         task.error || task.note || "",
       ].forEach((text, i) => setText(row.children[i], text));
       row.children[4].className = "state-" + styleOf(task);
@@ -950,6 +966,7 @@ function renderNode(name) {
     ["agent", node.agent],
     ["engine", node.engine],
     ["joined", new Date(node.joined).toLocaleString()],
+    ["cluster network", node.networkError === null ? "available" : "unavailable: " + node.networkError],
     ["voter", node.voter ? "yes" : "no"],
     [
       "labels",
@@ -1116,6 +1133,76 @@ function renderEventTable(title, filter) {
 
 function renderEvents() {
   renderEventTable("Events", () => true);
+}
+
+// ---- Networks view
+const addressesText = (addresses) =>
+  Object.entries(addresses)
+    .filter(([id]) => model.network.has(id))
+    .map(([id, address]) => `${address} (${model.network.get(id).name})`)
+    .join(", ");
+
+function networkProblems() {
+  const names = (nodes) => nodes.map((node) => node.name).join(", ");
+  const nodes = sortedByName(model.node);
+  const unreachable = nodes.filter((node) => model.cluster.unreachable.includes(node.id));
+  const reasons = [...new Set(nodes.map((node) => node.networkError).filter(Boolean))];
+  return [
+    model.cluster.routerError && `This node cannot configure the cluster network: ${model.cluster.routerError}.`,
+    unreachable.length && `This node cannot reach ${names(unreachable)}. To see what is blocked: peer network check`,
+    ...reasons.map(
+      (reason) =>
+        `The cluster network is unavailable on ${names(nodes.filter((node) => node.networkError === reason))}: ${reason}.`,
+    ),
+  ].filter(Boolean);
+}
+
+// Returns the names of the services on each network. A service with DNS round robin has only task addresses.
+function servicesByNetwork() {
+  const users = new Map([...model.network.keys()].map((id) => [id, new Set()]));
+  const add = (service, addresses) => {
+    if (service) for (const id of Object.keys(addresses)) users.get(id)?.add(service.name);
+  };
+  for (const service of model.service.values()) add(service, service.virtualIps);
+  for (const task of model.task.values()) if (!hasEnded(task)) add(model.service.get(task.service), task.addresses);
+  return users;
+}
+
+function renderNetworks() {
+  const section = viewSection("networks", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, "Networks"),
+      createElement("p"),
+      createElement("div"),
+      createTable("Name", "Subnet", "Addresses in use", "Options", "Services"),
+    ),
+  );
+  const [, encryption, problems] = section.children;
+  setText(encryption, `Container traffic between nodes is ${model.cluster.encrypted ? "" : "not "}encrypted.`);
+  syncChildren(
+    problems,
+    networkProblems(),
+    (text) => text,
+    (text) => createElement("p", { class: "state-bad" }, text),
+    () => {},
+  );
+  const users = servicesByNetwork();
+  syncChildren(
+    section.querySelector("tbody"),
+    sortedByName(model.network),
+    (network) => network.id,
+    () => createElement("tr", {}, ...Array.from({ length: 5 }, () => createElement("td"))),
+    (row, network) =>
+      [
+        network.name,
+        network.subnet || network.subnetError || "not allocated yet",
+        network.subnet ? `${network.used} of ${network.capacity}` : "",
+        ["internal", "attachable"].filter((option) => network[option]).join(", "),
+        [...users.get(network.id)].sort(compareNames).join(", "),
+      ].forEach((text, i) => setText(row.children[i], text)),
+  );
 }
 
 // ---- Voters view

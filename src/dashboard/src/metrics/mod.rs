@@ -1,8 +1,9 @@
 //! `GET /metrics` in the OpenMetrics text format, for Prometheus.
 //!
 //! `notices` and `recorder` accumulate counters and histograms from the start of the agent.
-//! `sampled` reads everything else at scrape time. `scrape` collects and encodes them.
+//! `network` and `sampled` read everything else at scrape time. `scrape` collects and encodes them.
 
+mod network;
 mod notices;
 mod recorder;
 mod sampled;
@@ -25,13 +26,21 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 /// Handles `GET /metrics`.
 pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
-    let (snapshot, health) =
-        dashboard.agent.query(|core| (Snapshot::capture(core, SnapshotScope::ALL), core.query().health())).await?;
+    let (snapshot, health, table_sizes) = dashboard
+        .agent
+        .query(|core| {
+            let table_sizes = core.query().network_table().map(network::table_sizes);
+            (Snapshot::capture(core, SnapshotScope::ALL), core.query().health(), table_sizes)
+        })
+        .await?;
+    let router = dashboard.routers.local_stats().await;
     let mut scrape = Scrape::new();
     sampled::cluster(&mut scrape, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);
     dashboard.counters.add_to(&mut scrape);
     sampled::mesh(&mut scrape, &dashboard.mesh.view(), &snapshot);
+    network::addresses(&mut scrape, &snapshot);
+    network::router(&mut scrape, &snapshot, table_sizes, router.as_ref());
     dashboard.recorder.add_to(&mut scrape);
     sampled::process(&mut scrape);
     Ok(([(CONTENT_TYPE, OPENMETRICS)], scrape.encode()).into_response())
