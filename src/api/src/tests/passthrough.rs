@@ -134,7 +134,7 @@ async fn network_list_hides_cluster_bridges() {
     assert_eq!(created.status, StatusCode::CREATED);
     let listed = server.get("/v1.41/networks?filters={}").await.json();
     let names: Vec<_> = listed.as_array().unwrap().iter().map(|n| (&n["Name"], &n["Scope"])).collect();
-    assert_eq!(names, [(&json!("front"), &json!("swarm")), (&json!("bridge"), &json!("local"))]);
+    assert_eq!(json!(names), json!([["ingress", "swarm"], ["front", "swarm"], ["bridge", "local"]]));
     // Requests for the engine's local networks are forwarded.
     for path in ["/v1.41/networks/bridge", "/v1.41/networks/front?scope=local"] {
         assert_eq!(server.get(path).await.headers["x-seen"], format!("GET {path} HTTP/1.1"));
