@@ -10,7 +10,7 @@ use peer_core::io::FirstBoot;
 use peer_identity::data_dir::{ADDR as ADDR_FILE, BOOTSTRAP as BOOTSTRAP_FILE};
 use peer_identity::{DataDir, Identity, Token, random};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::network::{NetworkSettings, NetworkSettingsChange};
+use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, NetworkSettings, NetworkSettingsChange};
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::time::WallTime;
 use peer_model::wire::codec;
@@ -311,7 +311,7 @@ pub(super) fn is_local_ip(ip: IpAddr) -> bool {
 /// addresses and container bridges.
 fn any_external_ip() -> Option<IpAddr> {
     let interfaces = if_addrs::get_if_addrs().ok()?;
-    let bridges = ["docker", "br-", "veth", "virbr", "cni"];
+    let bridges = ["docker", "br-", "veth", "virbr", "cni", BRIDGE_PREFIX, INGRESS_INTERFACE];
     let is_external = |i: &&if_addrs::Interface| {
         !i.is_loopback() && !i.is_link_local() && !bridges.iter().any(|bridge| i.name.starts_with(bridge))
     };

@@ -2,12 +2,20 @@
 
 use super::options::{AgentConfig, EngineChoice};
 use peer_core::io::NetworkEvent;
+use peer_engine::Bridges;
+use peer_engine::docker::networks::Router;
 use peer_model::ids::NodeId;
-use peer_model::network::{NetworkSupport, NodeNetwork};
+use peer_model::network::{Attachments, NetworkSupport, NodeNetwork};
 use peer_netd::{RouterConfig, RouterHandle, Unavailable};
 use std::net::SocketAddr;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+
+/// The directory, within the data directory, for the `resolv.conf` files of containers.
+const RESOLV_CONF_DIR: &str = "resolv-conf";
+/// How long a node that leaves the cluster waits for the engine to remove its bridges.
+const REMOVE_BRIDGES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The reason why this node does not take part in the cluster network.
 #[derive(Debug, thiserror::Error)]
@@ -48,4 +56,38 @@ pub async fn start(
             (None, NetworkSupport::Unavailable(reason.to_string()))
         }
     }
+}
+
+/// Connects the engine's bridges to the router. Returns the reports of standalone containers.
+pub fn start_bridges(
+    config: &AgentConfig,
+    bridges: Option<&Bridges>,
+    router: Option<RouterHandle>,
+    stop: CancellationToken,
+) -> mpsc::Receiver<Attachments> {
+    let router = router.map(|router| Router {
+        connect: Box::new(move |network| {
+            let router = router.clone();
+            Box::pin(async move { Ok(router.connect(network).await?) })
+        }),
+        resolv_conf_dir: config.data_dir.join(RESOLV_CONF_DIR),
+    });
+    let (sink, reports) = mpsc::channel(1);
+    if let Some(bridges) = bridges {
+        bridges.start(router, sink, stop);
+    }
+    reports
+}
+
+/// Removes the cluster's bridges from the engine of a node that leaves. Failures are only logged.
+pub async fn remove_bridges(bridges: &Bridges) {
+    let reason = match tokio::time::timeout(REMOVE_BRIDGES_TIMEOUT, bridges.remove_all()).await {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(elapsed) => elapsed.to_string(),
+    };
+    tracing::warn!(
+        reason,
+        "cannot remove the cluster's networks: run docker network prune --filter label=peer.network"
+    );
 }

@@ -44,6 +44,7 @@ use peer_identity::{DataDir, Identity, random};
 use peer_mesh::{DataPlane, TunnelFuture, TunnelOpener};
 use peer_model::engine::{ContainerOwner, EngineEvent, OpId};
 use peer_model::ids::NodeId;
+use peer_model::network::Attachments;
 use peer_model::record::Term;
 use peer_netd::RouterHandle;
 use peer_runtime::clock::Clock;
@@ -221,6 +222,7 @@ impl Agent {
             let owner = ContainerOwner { cluster: identity.cluster(), node: identity.node() };
             let logs = LogService::new(engine.clone(), owner, net.clone(), stop.clone());
             let bridges = engine.bridges(owner);
+            let attachments = cluster_network::start_bridges(&config, bridges.as_ref(), router.clone(), stop.clone());
             let engine = peer_engine::spawn(engine, owner, engine_sink, stop.clone());
             let (mesh_sink, mesh_events) = mpsc::channel(MAX_EVENTS);
             let tunnels = Arc::new(NetTunnels(net.clone()));
@@ -253,7 +255,7 @@ impl Agent {
                 cipher.clone(),
                 (log_source, Arc::new(probes.clone())),
                 events.clone(),
-                (mesh.clone(), data_plane_description, bridges),
+                (mesh.clone(), data_plane_description, bridges.clone()),
             );
             let api = Api::for_agent(&config.api_config(), handle.clone(), dependencies, stop.clone());
             api_tls::start(&config, addr, &identity, clock.clone(), api.clone(), stop.clone()).await?;
@@ -272,6 +274,7 @@ impl Agent {
                 engine,
                 mesh,
                 router,
+                bridges,
                 logs,
                 node_stats,
                 probes,
@@ -289,6 +292,7 @@ impl Agent {
                 engine_events,
                 mesh_events,
                 network_events,
+                attachments,
                 commands: command_queue,
                 cipher,
                 stop: stop.clone(),
@@ -519,6 +523,8 @@ struct EventLoop {
     mesh: Arc<dyn DataPlane>,
     /// `None` if this node does not take part in the cluster network.
     router: Option<RouterHandle>,
+    /// `None` if the engine has no networks.
+    bridges: Option<Bridges>,
     logs: LogService,
     node_stats: NodeStats,
     probes: ProbeService,
@@ -539,6 +545,7 @@ struct EventLoop {
     engine_events: mpsc::Receiver<EngineEvent>,
     mesh_events: mpsc::Receiver<MeshEvent>,
     network_events: mpsc::Receiver<NetworkEvent>,
+    attachments: mpsc::Receiver<Attachments>,
     commands: mpsc::Receiver<Command>,
     cipher: Arc<SecretCipher>,
     stop: CancellationToken,
@@ -568,6 +575,7 @@ impl EventLoop {
                 }
                 Some(event) = self.mesh_events.recv() => self.handle_event(Event::Mesh(event)),
                 Some(event) = self.network_events.recv() => self.handle_event(Event::Network(event)),
+                Some(report) = self.attachments.recv() => self.handle_event(Event::Attachments(report)),
                 Some(command) = self.commands.recv() => self.on_command(command),
                 _ = renewal.tick() => self.renew_certificate(),
             }
@@ -585,6 +593,9 @@ impl EventLoop {
             }
         }
         self.net.close().await;
+        if let Some(bridges) = self.bridges.as_ref().filter(|_| self.removed) {
+            cluster_network::remove_bridges(bridges).await;
+        }
         if let Some(router) = self.router.as_ref().filter(|_| self.removed) {
             router.uninstall().await;
         }

@@ -11,7 +11,10 @@ use peer_core::view::{
     ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView, TaskView,
 };
 use peer_model::ids::{NodeId, ObjectId, ServiceId};
+use peer_model::network::{Ipv4Net, OverlayAttachment};
 use peer_model::object::ObjectKind;
+use peer_network::table::Address;
+use std::net::Ipv4Addr;
 
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
 /// cheap.
@@ -98,6 +101,13 @@ pub trait Backend: Send + Sync + 'static {
     fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
     /// Returns the retained revisions of a service, oldest first.
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
+    /// Returns how a standalone container joins `network`, once this node has its addresses there.
+    fn standalone_attachment(
+        &self,
+        network: ObjectId,
+    ) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>>;
+    /// Returns the most specific entry of this node's network table that covers `address`.
+    fn network_address(&self, address: Ipv4Addr) -> BoxFuture<'_, Result<Option<Address>, RequestError>>;
     /// Returns all objects of one kind, ordered by id.
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>>;
     /// Submits a write request and waits for the result.
@@ -111,6 +121,21 @@ impl Backend for AgentHandle {
 
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
         Box::pin(self.query(move |core| core.query().revisions(service)))
+    }
+
+    fn standalone_attachment(
+        &self,
+        network: ObjectId,
+    ) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>> {
+        Box::pin(self.query(move |core| core.query().standalone_attachment(network)))
+    }
+
+    fn network_address(&self, address: Ipv4Addr) -> BoxFuture<'_, Result<Option<Address>, RequestError>> {
+        Box::pin(self.query(move |core| {
+            let addresses = &core.query().network_table()?.addresses;
+            let mut prefixes = std::iter::successors(Some(Ipv4Net::from(address)), Ipv4Net::supernet);
+            prefixes.find_map(|prefix| addresses.get(&prefix)).cloned()
+        }))
     }
 
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {

@@ -1,7 +1,13 @@
 //! Standalone containers on cluster networks (`docker run --network`).
+//!
+//! The engine runs these containers. Before it receives a request that attaches one, the agent gets
+//! the node's address block from the leader and creates the bridge. A container that is created on
+//! a cluster network also gets the router as its first DNS server. The engine cannot change the DNS
+//! servers of a container that is connected later.
 
 use crate::Api;
-use crate::handlers::network::{PREDEFINED, forward};
+use crate::backend::SnapshotScope;
+use crate::handlers::network::{PREDEFINED, forward, ingress_error};
 use crate::passthrough::EngineProxy;
 use crate::render::raw_object::RawObject;
 use crate::request::ParsedRequest;
@@ -12,22 +18,90 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use peer_api_types::NetworkCreateRequest;
 use peer_core::view::ObjectView;
+use peer_engine::Bridges;
 use peer_engine::docker::networks::NetworkGuard;
+use peer_engine::docker::{NetworkRequest, dns};
+use peer_model::network::{INGRESS_NETWORK, OverlayAttachment};
 use peer_model::object::{ObjectKind, ResolvedNetwork};
-use serde_json::Value;
-use std::collections::BTreeSet;
+use peer_model::spec::DnsConfig;
+use peer_network::table::Target;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// Maximum size of the engine's container list, which includes all labels and ports.
 const MAX_CONTAINERS_BYTES: usize = 64 * 1024 * 1024;
+/// How long a request waits for the leader to allocate this node's addresses.
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(5);
+const ALLOCATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The fields of `POST /containers/create` that concern networks.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct CreateBody {
+    host_config: Option<HostConfig>,
+    networking_config: Option<NetworkingConfig>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct HostConfig {
+    network_mode: Option<String>,
+    dns: Option<Vec<String>>,
+    dns_search: Option<Vec<String>>,
+    dns_options: Option<Vec<String>>,
+    binds: Option<Vec<String>>,
+    mounts: Option<Vec<RawObject>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NetworkingConfig {
+    endpoints_config: Option<BTreeMap<String, Option<EndpointConfig>>>,
+}
+
+/// The fields of `POST /networks/{id}/connect` that concern addresses.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ConnectBody {
+    endpoint_config: Option<EndpointConfig>,
+}
+
+#[derive(Deserialize)]
+struct EndpointConfig {
+    #[serde(rename = "IPAMConfig")]
+    ipam: Option<EndpointIpam>,
+}
+
+#[derive(Deserialize)]
+struct EndpointIpam {
+    #[serde(rename = "IPv4Address")]
+    address: Option<String>,
+}
+
+/// Returns the address that the client chose with `--ip`. The engine reports a malformed one.
+fn static_address(endpoint: Option<EndpointConfig>) -> Option<Ipv4Addr> {
+    endpoint?.ipam?.address?.parse().ok()
+}
+
+/// The cluster networks of one request. They stay available on this node while this value exists.
+#[derive(Default)]
+struct PreparedNetworks {
+    networks: Vec<ResolvedNetwork>,
+    _requests: Vec<NetworkRequest>,
+    _guard: Option<NetworkGuard>,
+}
 
 /// Handles `POST /networks/{reference}/connect`.
 pub async fn connect(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
-    // Read the body before `ensure_bridges`, so that a slow client does not block other users of
-    // the bridges.
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
     let name = engine_name(&networks(api).await?, reference);
-    let _bridge_guard = ensure_bridges(api, BTreeSet::from([&*name])).await?;
+    // Let the engine report an invalid body.
+    let ConnectBody { endpoint_config } = serde_json::from_str(&call.body).unwrap_or_default();
+    let _prepared = prepare_networks(api, BTreeMap::from([(name.clone(), static_address(endpoint_config))])).await?;
     forward(api, segments, replace_in_path(Request::from_parts(parts, Body::from(call.body)), reference, &name)).await
 }
 
@@ -85,13 +159,17 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
             });
         });
     }
+    let parsed = serde_json::to_string(&container).and_then(|body| serde_json::from_str(&body));
+    let CreateBody { host_config, networking_config } = parsed.unwrap_or_default();
+    let host = host_config.unwrap_or_default();
+    let configured = networking_config.and_then(|config| config.endpoints_config).unwrap_or_default();
+    let configured = configured.into_iter().map(|(name, endpoint)| (name, static_address(endpoint)));
+    let endpoints = host.network_mode.iter().map(|name| (name.clone(), None)).chain(configured);
+    let prepared = prepare_networks(api, endpoints.collect()).await?;
+    if let Some(bridges) = &api.deps.bridges {
+        use_cluster_dns(bridges, &prepared.networks, host, &mut container)?;
+    }
     let body = serde_json::to_string(&container).unwrap_or(call.body);
-    let container: Value = serde_json::from_str(&body).unwrap_or_default();
-    let mode = container.pointer("/HostConfig/NetworkMode").and_then(Value::as_str);
-    let endpoints = container.pointer("/NetworkingConfig/EndpointsConfig").and_then(Value::as_object);
-    let names =
-        mode.into_iter().chain(endpoints.into_iter().flat_map(|endpoints| endpoints.keys().map(String::as_str)));
-    let _bridge_guard = ensure_bridges(api, names.filter(|name| !PREDEFINED.contains(name)).collect()).await?;
     let mut request = Request::from_parts(parts, Body::from(body));
     request.headers_mut().remove(header::CONTENT_LENGTH);
     engine.forward(request).await
@@ -134,12 +212,20 @@ pub async fn forward_container_query(api: &Api, engine: &EngineProxy, request: R
     Ok(Response::from_parts(parts, rewritten.map_or(Body::from(bytes), Body::from)))
 }
 
-/// Creates local bridges for the cluster networks among `names`. The bridges are not removed while
-/// the caller holds the returned guard.
-async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<NetworkGuard>, ApiError> {
-    let Some(bridges) = api.deps.bridges.as_ref().filter(|_| !names.is_empty()) else { return Ok(None) };
+/// Makes the cluster networks among `endpoints` available on this node. `endpoints` maps a
+/// network's name to the container's static address on it.
+async fn prepare_networks(
+    api: &Api,
+    endpoints: BTreeMap<String, Option<Ipv4Addr>>,
+) -> Result<PreparedNetworks, ApiError> {
+    if endpoints.contains_key(INGRESS_NETWORK) {
+        return Err(ingress_error("containers cannot attach to it"));
+    }
+    let is_custom = endpoints.keys().any(|name| !PREDEFINED.contains(&name.as_str()));
+    let Some(bridges) = api.deps.bridges.as_ref().filter(|_| is_custom) else { return Ok(PreparedNetworks::default()) };
     let mut resolved = Vec::new();
-    for ObjectView { object, .. } in networks(api).await?.into_iter().filter(|v| names.contains(&*v.object.name)) {
+    for ObjectView { object, .. } in networks(api).await?.into_iter().filter(|v| endpoints.contains_key(&v.object.name))
+    {
         let spec: NetworkCreateRequest = serde_json::from_str(&object.spec_json).unwrap_or_default();
         if spec.attachable != Some(true) {
             let reason = format!("network {} not manually attachable: create it with --attachable", object.name);
@@ -148,11 +234,96 @@ async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<Netwo
         let (id, name, spec_json) = (object.id, object.name, Some(object.spec_json));
         resolved.push(ResolvedNetwork { id, name, spec_json, aliases: Vec::new(), overlay: None });
     }
-    if resolved.is_empty() {
-        return Ok(None);
+    let mut requests = Vec::new();
+    if bridges.has_router() {
+        requests.extend(resolved.iter().map(|network| bridges.request(network.id)));
+        for network in &mut resolved {
+            network.overlay =
+                Some(await_attachment(api, network, endpoints.get(&network.name).copied().flatten()).await?);
+        }
     }
-    let guard = bridges.ensure(&resolved).await;
-    guard
-        .map(Some)
-        .map_err(|error| ApiError::unavailable(format!("cannot create the cluster network on this node: {error}")))
+    let guard = bridges
+        .ensure(&resolved)
+        .await
+        .map_err(|error| ApiError::unavailable(format!("cannot create the cluster network on this node: {error}")))?;
+    // The network table has a network's addresses only now that the router is connected to it.
+    for network in &resolved {
+        check_static_address(api, network).await?;
+    }
+    Ok(PreparedNetworks { networks: resolved, _requests: requests, _guard: Some(guard) })
+}
+
+/// Waits until the leader has allocated this node's block on `network`.
+async fn await_attachment(
+    api: &Api,
+    network: &ResolvedNetwork,
+    address: Option<Ipv4Addr>,
+) -> Result<OverlayAttachment, ApiError> {
+    let (name, deadline) = (&network.name, Instant::now() + ALLOCATION_TIMEOUT);
+    while Instant::now() < deadline {
+        match api.backend.standalone_attachment(network.id).await? {
+            Some(OverlayAttachment { subnet, block: None, .. }) if address.is_none() => {
+                return Err(ApiError::unavailable(format!(
+                    "network {name} has no free addresses for this node in {}: use a larger subnet, or set --ip",
+                    subnet.range
+                )));
+            }
+            Some(attachment) => return Ok(OverlayAttachment { address, ..attachment }),
+            None => sleep(ALLOCATION_POLL_INTERVAL).await,
+        }
+    }
+    let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
+    let reason = if cluster.leader.is_some() && cluster.has_quorum {
+        format!(
+            "the leader has not allocated any; check that the network has a subnet with peer network inspect {name}"
+        )
+    } else {
+        "the cluster has no leader to allocate them; see peer status".to_owned()
+    };
+    Err(ApiError::unavailable(format!("this node has no addresses on network {name}: {reason}")))
+}
+
+/// Rejects a static address that is in use elsewhere. The engine detects only local conflicts.
+async fn check_static_address(api: &Api, network: &ResolvedNetwork) -> Result<(), ApiError> {
+    let Some(address) = network.overlay.as_ref().and_then(|overlay| overlay.address) else { return Ok(()) };
+    match api.backend.network_address(address).await? {
+        Some(entry) if entry.network == network.id && !matches!(entry.target, Target::Container(_)) => {
+            let user = entry.name.unwrap_or_else(|| "another node".to_owned());
+            let reason = format!("address {address} is in use by {user}: choose another address");
+            Err(ApiError::new(StatusCode::CONFLICT, reason))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Makes the router the first DNS server of a container that is created on `networks`.
+fn use_cluster_dns(
+    bridges: &Bridges,
+    networks: &[ResolvedNetwork],
+    host: HostConfig,
+    container: &mut RawObject,
+) -> Result<(), ApiError> {
+    if networks.iter().all(|network| network.overlay.is_none()) {
+        return Ok(());
+    }
+    let own = DnsConfig {
+        servers: host.dns.unwrap_or_default(),
+        search: host.dns_search.unwrap_or_default(),
+        options: host.dns_options.unwrap_or_default(),
+    };
+    let mut mounts = host.mounts.unwrap_or_default();
+    let has_own_file = host.binds.iter().flatten().any(|bind| bind.split(':').nth(1) == Some(dns::RESOLV_CONF))
+        || mounts.iter().any(|mount| mount.get("Target").map(|text| text.trim_matches('"')) == Some(dns::RESOLV_CONF));
+    let mount = bridges.resolv_conf_mount(networks, &own).map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let mount =
+        mount.filter(|_| !has_own_file).and_then(|mount| RawObject::parse(&serde_json::to_string(&mount).ok()?));
+    container.set_default("HostConfig", &RawObject::default());
+    container.edit_object("HostConfig", |host| {
+        host.set("Dns", &dns::servers(networks, &own.servers));
+        if let Some(mount) = mount {
+            mounts.push(mount);
+            host.set("Mounts", &mounts);
+        }
+    });
+    Ok(())
 }

@@ -5,11 +5,14 @@ use crate::backend::{Backend, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
 use peer_core::io::{Reply, Request, RequestError, ResourceKind, WriteReceipt};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
-use peer_model::ids::ServiceId;
+use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::network::OverlayAttachment;
 use peer_model::object::ObjectKind;
 use peer_model::record::Hlc;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::Mode;
+use peer_network::table::Address;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 
 pub struct FakeAgent {
@@ -216,6 +219,14 @@ impl Backend for FakeAgent {
         let state = self.state.lock().unwrap();
         let view = state.services.iter().find(|view| view.service.id == service);
         Box::pin(ready(Ok(view.map(views::revisions).unwrap_or_default())))
+    }
+
+    fn standalone_attachment(&self, _: ObjectId) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>> {
+        Box::pin(ready(Ok(None)))
+    }
+
+    fn network_address(&self, _: Ipv4Addr) -> BoxFuture<'_, Result<Option<Address>, RequestError>> {
+        Box::pin(ready(Ok(None)))
     }
 
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {

@@ -2,8 +2,9 @@
 
 use super::refused;
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointSettings, HealthConfig, HostConfig, HostConfigLogConfig,
-    NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
+    ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HealthConfig, HostConfig,
+    HostConfigLogConfig, NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy,
+    RestartPolicyNameEnum,
 };
 use peer_model::engine::{
     ContainerOwner, ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE, LABEL_TASK, OpError,
@@ -44,17 +45,32 @@ pub(super) fn body(
     })
 }
 
-/// Configures only the first network, because engines before API 1.44 accept just one here. The
-/// others are connected before the container starts.
+/// Returns the network that a container is created with: the first one that is not internal, if
+/// there is one. Published ports, outside access and the container's reported address use it.
+pub(super) fn primary_network(networks: &[ResolvedNetwork]) -> Option<&ResolvedNetwork> {
+    networks.iter().min_by_key(|network| network.overlay.as_ref().is_some_and(|overlay| overlay.subnet.internal))
+}
+
+/// Returns true if the plan has a mount, a secret or a config at `path`.
+pub(super) fn has_mount_at(plan: &ContainerPlan, path: &str) -> bool {
+    plan.spec.container.mounts.iter().any(|mount| mount.target == path)
+        || plan.files.iter().any(|resolved| resolved.file.target == path)
+}
+
+/// Configures only the primary network, because engines before API 1.44 accept just one here.
+/// The others are connected before the container starts.
 fn networking(plan: &ContainerPlan) -> Option<NetworkingConfig> {
-    let first = plan.networks.first()?;
-    let endpoints = HashMap::from([(first.name.clone(), endpoint(first))]);
+    let primary = primary_network(&plan.networks)?;
+    let endpoints = HashMap::from([(primary.name.clone(), endpoint(primary))]);
     Some(NetworkingConfig { endpoints_config: Some(endpoints) })
 }
 
 /// Returns the settings for connecting a container to `network`.
 pub(super) fn endpoint(network: &ResolvedNetwork) -> EndpointSettings {
-    EndpointSettings { aliases: non_empty(network.aliases.clone()), ..Default::default() }
+    let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
+    let ipam_config =
+        address.map(|address| EndpointIpamConfig { ipv4_address: Some(address.to_string()), ..Default::default() });
+    EndpointSettings { ipam_config, aliases: non_empty(network.aliases.clone()), ..Default::default() }
 }
 
 fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Result<HostConfig, OpError> {
@@ -73,7 +89,7 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
         // The worker handles restarts. An engine restart policy would conflict with it.
         restart_policy: Some(RestartPolicy { name: Some(RestartPolicyNameEnum::NO), maximum_retry_count: None }),
         mounts: non_empty(mounts),
-        network_mode: match plan.networks.first() {
+        network_mode: match primary_network(&plan.networks) {
             Some(network) => Some(network.name.clone()),
             None => spec.host_network.then(|| HOST_NETWORK.to_owned()),
         },
@@ -83,7 +99,7 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
         shm_size: spec.hardware.shm_bytes.and_then(non_zero),
         cap_add: non_empty(spec.cap_add.clone()),
         cap_drop: non_empty(spec.cap_drop.clone()),
-        dns: non_empty(spec.dns.servers.clone()),
+        dns: non_empty(super::dns::servers(&plan.networks, &spec.dns.servers)),
         dns_search: non_empty(spec.dns.search.clone()),
         dns_options: non_empty(spec.dns.options.clone()),
         extra_hosts: non_empty(spec.hosts.iter().flat_map(|line| extra_hosts(line)).collect()),
@@ -358,6 +374,17 @@ mod tests {
         assert_eq!(sent["Labels"]["com.example"], "yes");
         assert_eq!(sent["Labels"][LABEL_NODE], owner.node.to_string(), "a spec must not override ownership labels");
         assert_eq!(sent["Labels"][LABEL_ATTEMPT], "3");
+    }
+
+    #[test]
+    fn task_is_created_on_first_ordinary_network_with_static_address_and_router_as_dns() {
+        use super::super::bridge_spec::tests::overlay;
+        let networks = vec![overlay("back", 1, true), overlay("front", 2, false), overlay("admin", 3, false)];
+        let host = host_config(&ContainerPlan { networks: networks.clone(), ..full_plan() }, Vec::new()).unwrap();
+        assert_eq!(host.network_mode.as_deref(), Some("front"));
+        assert_eq!(host.dns, Some(strings(&["10.0.2.254", "9.9.9.9"])));
+        let sent = serde_json::to_value(networking(&ContainerPlan { networks, ..full_plan() })).unwrap();
+        assert_eq!(sent["EndpointsConfig"], json!({"front": {"IPAMConfig": {"IPv4Address": "10.0.2.5"}}}));
     }
 
     #[test]

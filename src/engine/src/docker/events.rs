@@ -36,17 +36,21 @@ const EVENTS: [&str; 12] = [
     "health_status",
 ];
 
+/// Returns the `since` parameter of a new event stream.
+pub(super) fn replay_start() -> String {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(REPLAY_WINDOW);
+    format!("{}.{:09}", since.as_secs(), since.subsec_nanos())
+}
+
 impl DockerEngine {
     /// Subscribes to changes of the owner's containers.
     pub(super) fn subscribe(&self, owner: ContainerOwner) -> ChangeStream {
         self.inner.cache.invalidate_all();
         let engine = self.clone();
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(REPLAY_WINDOW);
         let mut filters = owner_filter(owner);
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         filters.insert("event".to_owned(), EVENTS.map(str::to_owned).to_vec());
-        let since = format!("{}.{:09}", since.as_secs(), since.subsec_nanos());
-        let options = EventsOptionsBuilder::default().since(&since).filters(&filters).build();
+        let options = EventsOptionsBuilder::default().since(&replay_start()).filters(&filters).build();
         let events = match self.client(LIST_TIMEOUT) {
             Ok(client) => client.events(Some(options)).boxed(),
             Err(error) => return stream::once(async { Err(error) }).boxed(),

@@ -7,7 +7,10 @@
 //!   a new list.
 //! - A container is looked up by name, checked for the ownership labels, and then modified by id.
 
+mod attachments;
+mod bridge_spec;
 mod create;
+pub mod dns;
 mod events;
 mod files;
 mod logs;
@@ -15,6 +18,9 @@ pub mod networks;
 mod observe;
 mod ping;
 mod pull;
+mod routes;
+
+pub use attachments::NetworkRequest;
 
 use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate_message};
@@ -60,7 +66,10 @@ struct Inner {
     exits: events::ExitTracker,
     pulls: pull::PullCache,
     files: files::MountedFiles,
-    networks: networks::NetworkReservations,
+    networks: networks::NetworkState,
+    requests: attachments::Requests,
+    /// The engine's version, as of its last connection.
+    version: Mutex<String>,
     /// Ids of the containers that this agent created but has not started, by name. Starting them
     /// needs no ownership check.
     unstarted: Mutex<BTreeMap<String, String>>,
@@ -76,7 +85,9 @@ impl DockerEngine {
             exits: events::ExitTracker::default(),
             pulls: pull::PullCache::default(),
             files: files::MountedFiles::default(),
-            networks: networks::NetworkReservations::default(),
+            networks: networks::NetworkState::default(),
+            requests: attachments::Requests::default(),
+            version: Mutex::default(),
             unstarted: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
@@ -123,8 +134,21 @@ impl DockerEngine {
     }
 
     async fn create(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
+        let created = self.create_with_networks(owner, plan).await;
+        if created.is_err() {
+            // When these requests end, the bridges are removed unless a retry has used them.
+            for network in plan.networks.iter().filter(|network| network.overlay.is_some()) {
+                drop(NetworkRequest::new(self.clone(), network.id));
+            }
+        }
+        created
+    }
+
+    async fn create_with_networks(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
         let _network_guard = self.reserve_networks(owner, &plan.networks).await?;
-        let files = self.inner.files.write_files(owner, plan)?;
+        let resolv_conf = self.resolv_conf_mount(&plan.networks, &plan.spec.container.dns)?;
+        let mut files = self.inner.files.write_files(owner, plan)?;
+        files.extend(resolv_conf.filter(|_| !create::has_mount_at(plan, dns::RESOLV_CONF)));
         let created = self.create_container(owner, plan, create::body(owner, plan, files)?).await;
         if created.is_err() {
             self.inner.files.remove(owner, &plan.name);
@@ -330,8 +354,10 @@ impl Engine for DockerEngine {
         if !names.is_empty() {
             labels.insert(generic_resources::RESOURCE_NAMES_LABEL.to_owned(), generic_resources::format_names(&names));
         }
+        let version = info.server_version.unwrap_or_default();
+        self.inner.version.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&version);
         Ok(EngineInfo {
-            version: info.server_version.unwrap_or_default(),
+            version,
             os: info.os_type.unwrap_or_default(),
             arch: info.architecture.unwrap_or_default(),
             nano_cpus: u64::try_from(info.ncpu.unwrap_or(0)).unwrap_or(0).saturating_mul(1_000_000_000),

@@ -2,34 +2,53 @@
 //!
 //! A bridge is created for its first local container and removed after its last local container. A
 //! bridge has the label `peer.network`. A network without that label is never modified.
+//!
+//! On a node with a [`Router`], a container is created only after the router has connected to all
+//! of its bridges. Without one, bridges are local to the node.
 
-use super::{CALL_TIMEOUT, DockerEngine, create, refused, status, to_op_error};
+use super::attachments::{self, NetworkRequest};
+use super::bridge_spec::{self, LABEL_BLOCK, LABEL_SETTINGS};
+use super::{CALL_TIMEOUT, DockerEngine, create, refused, routes, status, to_op_error};
 use bollard::models::{
-    ContainerSummary, ContainerSummaryStateEnum as ListState, Ipam, NetworkConnectRequest, NetworkCreateRequest,
-    NetworkInspect,
+    ContainerSummary, ContainerSummaryStateEnum as ListState, Mount, Network, NetworkConnectRequest,
+    NetworkCreateRequest, NetworkDisconnectRequest, NetworkInspect,
 };
-use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder};
+use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder, ListNetworksOptions};
+use futures_util::future::{BoxFuture, try_join_all};
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError};
-use peer_model::ids::ClusterId;
+use peer_model::ids::ObjectId;
+use peer_model::network::{Attachments, Ipv4Net, overlaps};
 use peer_model::object::ResolvedNetwork;
-use serde::Deserialize;
+use peer_model::spec::DnsConfig;
 use std::collections::HashMap;
-use std::sync::{Mutex as StdMutex, PoisonError};
-use tokio::sync::Mutex;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use tokio::sync::{Mutex, mpsc};
+use tokio_util::sync::CancellationToken;
 
-/// The networks of containers that are being created. They must not be removed as unused before the
-/// container is attached.
-#[derive(Default)]
-pub(super) struct NetworkReservations {
-    /// Serializes the creation and removal of networks.
-    change_lock: Mutex<()>,
-    names: StdMutex<Vec<String>>,
+/// The only overlay driver option that also applies to a bridge.
+pub const MTU: &str = "com.docker.network.driver.mtu";
+
+/// The result of connecting the router to a bridge.
+pub type ConnectFuture = BoxFuture<'static, Result<(), Box<dyn std::error::Error + Send + Sync>>>;
+
+/// The driver's access to the node's router.
+pub struct Router {
+    /// Waits until the router is connected to a network's bridge. Fails after a few seconds.
+    pub connect: Box<dyn Fn(ObjectId) -> ConnectFuture + Send + Sync>,
+    /// A directory for the `resolv.conf` files of containers. It must persist across reboots.
+    pub resolv_conf_dir: PathBuf,
 }
 
-impl NetworkReservations {
-    fn contains(&self, name: &str) -> bool {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|reserved| reserved == name)
-    }
+/// The driver's state for managing bridges.
+#[derive(Default)]
+pub(super) struct NetworkState {
+    /// Serializes the creation and removal of networks.
+    change_lock: Mutex<()>,
+    /// The networks of containers that are being created. They must not be removed as unused before
+    /// the container is attached. Names are added only under `change_lock`.
+    reserved: StdMutex<Vec<String>>,
+    router: StdMutex<Option<Arc<Router>>>,
 }
 
 /// Prevents the removal of some networks until this guard is dropped.
@@ -40,7 +59,7 @@ pub struct NetworkGuard {
 
 impl Drop for NetworkGuard {
     fn drop(&mut self) {
-        let mut reservations = self.engine.inner.networks.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reservations = self.engine.inner.networks.reserved.lock().unwrap_or_else(PoisonError::into_inner);
         for name in &self.names {
             if let Some(index) = reservations.iter().position(|reserved| reserved == name) {
                 reservations.swap_remove(index);
@@ -49,7 +68,8 @@ impl Drop for NetworkGuard {
     }
 }
 
-/// Provides the cluster's networks to standalone containers (`docker run --network`).
+/// Connects the engine's bridges to the cluster network, and provides them to standalone containers
+/// (`docker run --network`).
 #[derive(Clone)]
 pub struct Bridges {
     engine: DockerEngine,
@@ -62,64 +82,156 @@ impl Bridges {
         Self { engine, owner }
     }
 
+    /// Sets the node's router, and sends the node's standalone containers to `reports` until `stop`
+    /// is cancelled. Call this before any container is created.
+    pub fn start(&self, router: Option<Router>, reports: mpsc::Sender<Attachments>, stop: CancellationToken) {
+        *self.engine.inner.networks.router.lock().unwrap_or_else(PoisonError::into_inner) = router.map(Arc::new);
+        if self.has_router() {
+            tokio::spawn(stop.run_until_cancelled_owned(attachments::watch(self.engine.clone(), self.owner, reports)));
+        } else {
+            // An earlier run may have had a router. Fails only if the agent has exited.
+            let _ = reports.try_send(Attachments::default());
+        }
+    }
+
+    /// Returns true if the node takes part in the cluster network.
+    pub fn has_router(&self) -> bool {
+        self.engine.router().is_some()
+    }
+
+    /// Reports `network` as in use, so that the leader allocates this node's addresses on it.
+    pub fn request(&self, network: ObjectId) -> NetworkRequest {
+        NetworkRequest::new(self.engine.clone(), network)
+    }
+
     /// Creates the missing networks. They are not removed while the returned guard exists.
     pub async fn ensure(&self, networks: &[ResolvedNetwork]) -> Result<NetworkGuard, OpError> {
         self.engine.reserve_networks(self.owner, networks).await
+    }
+
+    /// Returns the mount of a `resolv.conf` if a container with the settings `own` needs one to
+    /// resolve the names on `networks`.
+    pub fn resolv_conf_mount(&self, networks: &[ResolvedNetwork], own: &DnsConfig) -> Result<Option<Mount>, OpError> {
+        self.engine.resolv_conf_mount(networks, own)
     }
 
     /// Removes the network if no local container uses it.
     pub async fn remove_if_unused(&self, name: &str) {
         self.engine.remove_unused_networks(self.owner, vec![name.to_owned()]).await;
     }
+
+    /// Disconnects all containers from the cluster's bridges and removes those. Does nothing without
+    /// a router, because other agents may then share the engine.
+    pub async fn remove_all(&self) -> Result<(), OpError> {
+        let Some(router) = self.engine.router() else { return Ok(()) };
+        // The directory exists only if a container has needed it.
+        let _ = std::fs::remove_dir_all(&router.resolv_conf_dir);
+        let _lock = self.engine.inner.networks.change_lock.lock().await;
+        let mut result = Ok(());
+        for network in self.engine.list_networks().await?.iter().filter(|network| network.belongs_to(self.owner)) {
+            result = result.and(self.engine.disconnect_and_remove(network).await);
+        }
+        result
+    }
+}
+
+/// A network on the engine.
+#[derive(Debug, Default)]
+pub(super) struct EngineNetwork {
+    /// The engine's id for the network.
+    pub id: String,
+    /// The network's name.
+    pub name: String,
+    /// True if the network gives no access to the outside.
+    pub internal: bool,
+    /// The network's labels.
+    pub labels: HashMap<String, String>,
+    /// The network's IPv4 subnets.
+    pub subnets: Vec<Ipv4Net>,
+}
+
+impl EngineNetwork {
+    /// Returns true if this is a bridge of `owner`'s cluster.
+    pub fn belongs_to(&self, owner: ContainerOwner) -> bool {
+        self.labels.contains_key(LABEL_NETWORK) && self.labels.get(LABEL_CLUSTER) == Some(&owner.cluster.to_string())
+    }
+
+    fn has_label_of(&self, request: &NetworkCreateRequest, key: &str) -> bool {
+        self.labels.get(key) == request.labels.as_ref().and_then(|labels| labels.get(key))
+    }
+}
+
+impl From<Network> for EngineNetwork {
+    fn from(network: Network) -> Self {
+        let configs = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
+        Self {
+            id: network.id.unwrap_or_default(),
+            name: network.name.unwrap_or_default(),
+            internal: network.internal.unwrap_or_default(),
+            labels: network.labels.unwrap_or_default(),
+            subnets: configs.into_iter().filter_map(|config| config.subnet?.parse().ok()).collect(),
+        }
+    }
+}
+
+/// Why a bridge is removed. This decides whether stopped standalone containers keep it: they cannot
+/// start again without it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    /// Its network may still exist, so they keep it.
+    Optional,
+    /// Its network was removed or replaced, so they do not.
+    Obsolete,
 }
 
 impl DockerEngine {
-    /// Creates the missing networks and returns a guard that prevents their removal.
+    pub(super) fn router(&self) -> Option<Arc<Router>> {
+        self.inner.networks.router.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Creates the missing networks, waits for the router to connect to them, and returns a guard
+    /// that prevents their removal.
     pub(super) async fn reserve_networks(
         &self,
         owner: ContainerOwner,
         networks: &[ResolvedNetwork],
     ) -> Result<NetworkGuard, OpError> {
-        let names: Vec<String> = networks.iter().map(|network| network.name.clone()).collect();
-        self.inner.networks.names.lock().unwrap_or_else(PoisonError::into_inner).extend(names.iter().cloned());
-        let guard = NetworkGuard { engine: self.clone(), names };
-        if !networks.is_empty() {
-            let _guard = self.inner.networks.change_lock.lock().await;
-            for network in networks {
-                self.ensure_network(owner, network).await?;
-            }
+        let state = &self.inner.networks;
+        let mut guard = NetworkGuard { engine: self.clone(), names: Vec::new() };
+        for network in networks {
+            let _lock = state.change_lock.lock().await;
+            self.ensure_network(owner, network).await?;
+            state.reserved.lock().unwrap_or_else(PoisonError::into_inner).push(network.name.clone());
+            guard.names.push(network.name.clone());
         }
+        let routed = networks.iter().filter(|network| network.overlay.is_some());
+        try_join_all(routed.map(|network| self.connect_router(network))).await?;
         Ok(guard)
+    }
+
+    /// Fails with a timeout, which the worker retries.
+    async fn connect_router(&self, network: &ResolvedNetwork) -> Result<(), OpError> {
+        let Some(router) = self.router() else { return Ok(()) };
+        (router.connect)(network.id).await.map_err(|error| {
+            OpError::TimedOut(format!("the router has not connected to network {}: {error}", network.name))
+        })
     }
 
     async fn ensure_network(&self, owner: ContainerOwner, network: &ResolvedNetwork) -> Result<(), OpError> {
         let Some(spec) = &network.spec_json else {
             return Err(refused(format!("network {} was removed", network.name)));
         };
-        let create_request = request(owner.cluster, network, spec)?;
+        let request = bridge_spec::request(owner.cluster, network, spec)?;
         for is_last_attempt in [false, true] {
-            if let Some(existing) = self.network(&network.name).await? {
-                if label(&existing, LABEL_NETWORK) != Some(network.id.to_string().as_str()) {
-                    return Err(refused(format!(
-                        "a local network named {} conflicts with the cluster network: remove or rename it",
-                        network.name
-                    )));
-                }
-                // The network may have been recreated with other settings while the old bridge
-                // still exists.
-                let settings = create_request.labels.as_ref().and_then(|labels| labels.get(LABEL_SETTINGS));
-                if label(&existing, LABEL_SETTINGS).is_none_or(|current| Some(current) == settings.map(String::as_str))
-                {
-                    return Ok(());
-                }
-                if is_last_attempt || !self.remove_if_idle(&existing).await? {
-                    return Err(refused(format!(
-                        "network {} has new settings, but containers on this node still use the old network",
-                        network.name
-                    )));
-                }
+            if let Some(existing) = self.network(&network.name).await?
+                && self.keep_or_remove(&existing, network, &request).await?
+            {
+                return Ok(());
             }
-            match self.client(CALL_TIMEOUT)?.create_network(create_request.clone()).await {
+            if let Some(overlay) = &network.overlay {
+                self.make_room(&network.name, overlay.subnet.prefix).await?;
+            }
+            match self.client(CALL_TIMEOUT)?.create_network(request.clone()).await {
                 Ok(_) => return Ok(()),
                 // Another agent on this engine created the network first. Inspect the network
                 // again.
@@ -130,18 +242,86 @@ impl DockerEngine {
         Ok(())
     }
 
-    async fn network(&self, name: &str) -> Result<Option<NetworkInspect>, OpError> {
+    /// Returns true if `existing` can serve as the bridge of `network`. Otherwise removes it.
+    async fn keep_or_remove(
+        &self,
+        existing: &EngineNetwork,
+        network: &ResolvedNetwork,
+        request: &NetworkCreateRequest,
+    ) -> Result<bool, OpError> {
+        let name = &network.name;
+        let reason = if !existing.has_label_of(request, LABEL_NETWORK) {
+            // A node with a router has the engine to itself, so this bridge is an earlier cluster's.
+            let is_leftover = network.overlay.is_some() && existing.labels.contains_key(LABEL_NETWORK);
+            if is_leftover && self.remove_if_idle(existing, Removal::Obsolete).await? {
+                return Ok(false);
+            }
+            format!("a local network named {name} conflicts with the cluster network: remove or rename it")
+        } else if !existing.has_label_of(request, LABEL_SETTINGS) {
+            if self.remove_if_idle(existing, Removal::Obsolete).await? {
+                return Ok(false);
+            }
+            format!("network {name} has new settings, but containers on this node still use the old network")
+        } else if !existing.has_label_of(request, LABEL_BLOCK) {
+            if self.remove_if_idle(existing, Removal::Optional).await? {
+                return Ok(false);
+            }
+            // A static address does not depend on the block.
+            if network.overlay.as_ref().is_none_or(|overlay| overlay.address.is_some()) {
+                return Ok(true);
+            }
+            format!(
+                "this node has new addresses on network {name}, which it can use once it has no container on that network: set --ip, or use another node"
+            )
+        } else {
+            return Ok(true);
+        };
+        Err(refused(reason))
+    }
+
+    /// Removes idle cluster bridges that overlap `subnet`. Fails if a route still overlaps it.
+    async fn make_room(&self, name: &str, subnet: Ipv4Net) -> Result<(), OpError> {
+        if routes::find_overlap(subnet).is_none() {
+            return Ok(());
+        }
+        for other in self.list_networks().await? {
+            let Some(prefix) = other.subnets.iter().find(|prefix| overlaps(**prefix, subnet)) else { continue };
+            if !other.labels.contains_key(LABEL_NETWORK) || !self.remove_if_idle(&other, Removal::Obsolete).await? {
+                return Err(refused(format!(
+                    "subnet {subnet} of network {name} overlaps {prefix} of network {} on this node: remove that network, or choose another subnet",
+                    other.name
+                )));
+            }
+        }
+        routes::find_overlap(subnet).map_or(Ok(()), |(route, interface)| {
+            Err(refused(format!(
+                "subnet {subnet} of network {name} overlaps this node's route to {route} on {interface}: choose another subnet"
+            )))
+        })
+    }
+
+    async fn network(&self, name: &str) -> Result<Option<EngineNetwork>, OpError> {
         match self.client(CALL_TIMEOUT)?.inspect_network(name, None::<InspectNetworkOptions>).await {
-            // The engine also matches id prefixes, so check the name.
-            Ok(existing) => Ok(Some(existing).filter(|n| n.name.as_deref() == Some(name))),
+            Ok(NetworkInspect { id, name: found, internal, labels, ipam, .. }) => {
+                let network =
+                    EngineNetwork::from(Network { id, name: found, internal, labels, ipam, ..Default::default() });
+                // The engine also matches id prefixes, so check the name.
+                Ok(Some(network).filter(|network| network.name == name))
+            }
             Err(error) if status(&error) == Some(404) => Ok(None),
             Err(error) => Err(to_op_error(&error)),
         }
     }
 
-    /// Connects the container to all its networks except the first, which was set at creation.
+    pub(super) async fn list_networks(&self) -> Result<Vec<EngineNetwork>, OpError> {
+        let listed = self.client(CALL_TIMEOUT)?.list_networks(None::<ListNetworksOptions>).await;
+        Ok(listed.map_err(|error| to_op_error(&error))?.into_iter().map(EngineNetwork::from).collect())
+    }
+
+    /// Connects the container to all its networks except the one that was set at creation.
     pub(super) async fn connect_networks(&self, plan: &ContainerPlan) -> Result<(), OpError> {
-        for network in plan.networks.iter().skip(1) {
+        let primary = create::primary_network(&plan.networks).map(|network| &network.name);
+        for network in plan.networks.iter().filter(|network| Some(&network.name) != primary) {
             let endpoint_config = Some(create::endpoint(network));
             let request = NetworkConnectRequest { container: plan.name.clone(), endpoint_config };
             match self.client(CALL_TIMEOUT)?.connect_network(&network.name, request).await {
@@ -153,13 +333,10 @@ impl DockerEngine {
     }
 
     /// Removes the named cluster networks that no local container uses. Errors are only logged: an
-    /// idle bridge is harmless, and the next removal retries.
+    /// idle bridge is harmless, and is removed when it is in the way.
     pub(super) async fn remove_unused_networks(&self, owner: ContainerOwner, names: Vec<String>) {
         for name in names {
-            let _guard = self.inner.networks.change_lock.lock().await;
-            if self.inner.networks.contains(&name) {
-                continue; // Removing the new container triggers this cleanup again.
-            }
+            let _lock = self.inner.networks.change_lock.lock().await;
             if let Err(error) = self.remove_unused_network(owner, &name).await {
                 tracing::debug!(network = name, %error, "cannot remove the network; will retry later");
             }
@@ -167,125 +344,67 @@ impl DockerEngine {
     }
 
     async fn remove_unused_network(&self, owner: ContainerOwner, name: &str) -> Result<(), OpError> {
-        let Some(existing) = self.network(name).await? else { return Ok(()) };
-        let is_cluster_network = label(&existing, LABEL_NETWORK).is_some()
-            && label(&existing, LABEL_CLUSTER) == Some(owner.cluster.to_string().as_str());
-        if is_cluster_network { self.remove_if_idle(&existing).await.map(drop) } else { Ok(()) }
+        match self.network(name).await?.filter(|network| network.belongs_to(owner)) {
+            Some(network) => self.remove_if_idle(&network, Removal::Optional).await.map(drop),
+            None => Ok(()),
+        }
     }
 
-    /// Removes the network. Returns `false` if a container still uses it.
-    async fn remove_if_idle(&self, network: &NetworkInspect) -> Result<bool, OpError> {
-        let Some(id) = &network.id else { return Ok(false) };
-        // Include stopped containers, which network inspection omits, because a standalone
-        // container may be restarted. Ignore exited task containers, which are kept only for their
-        // logs.
-        let filters = HashMap::from([("network", vec![id.as_str()])]);
-        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let client = self.client(CALL_TIMEOUT)?;
-        let has_exited = |c: &ContainerSummary| matches!(c.state, Some(ListState::EXITED | ListState::DEAD));
-        let is_task = |c: &ContainerSummary| c.labels.as_ref().is_some_and(|labels| labels.contains_key(LABEL_TASK));
-        let listed = client.list_containers(Some(options)).await.map_err(|error| to_op_error(&error))?;
-        if !listed.iter().all(|c| has_exited(c) && is_task(c)) {
+    /// Removes the network. Returns `false` if a container uses it or is about to. The caller must
+    /// hold the change lock.
+    async fn remove_if_idle(&self, network: &EngineNetwork, removal: Removal) -> Result<bool, OpError> {
+        if self.inner.networks.reserved.lock().unwrap_or_else(PoisonError::into_inner).contains(&network.name) {
             return Ok(false);
         }
-        client.remove_network(id).await.map_err(|error| to_op_error(&error))?;
+        if self.containers_on(network).await?.iter().any(|container| keeps_bridge(container, removal)) {
+            return Ok(false);
+        }
+        self.client(CALL_TIMEOUT)?.remove_network(&network.id).await.map_err(|error| to_op_error(&error))?;
         Ok(true)
+    }
+
+    async fn disconnect_and_remove(&self, network: &EngineNetwork) -> Result<(), OpError> {
+        let client = self.client(CALL_TIMEOUT)?;
+        let containers = self.containers_on(network).await?;
+        for container in containers.into_iter().filter(|c| keeps_bridge(c, Removal::Optional)).filter_map(|c| c.id) {
+            let request = NetworkDisconnectRequest { container, force: Some(true) };
+            // The removal below fails if the container is still connected.
+            let _ = client.disconnect_network(&network.name, request).await;
+        }
+        client.remove_network(&network.id).await.map_err(|error| to_op_error(&error))
+    }
+
+    /// Lists a network's containers, including the stopped ones that network inspection omits.
+    async fn containers_on(&self, network: &EngineNetwork) -> Result<Vec<ContainerSummary>, OpError> {
+        // A container that has never started refers to its networks only by name.
+        let filters = HashMap::from([("network", vec![network.id.as_str(), network.name.as_str()])]);
+        let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
+        let listed = self.client(CALL_TIMEOUT)?.list_containers(Some(options)).await;
+        let mut listed = listed.map_err(|error| to_op_error(&error))?;
+        // The engine also matches the name as a prefix of network ids.
+        listed.retain(|container| {
+            let mut endpoints = container.network_settings.iter().flat_map(|settings| &settings.networks).flatten();
+            endpoints.any(|(name, _)| [&network.name, &network.id].contains(&name))
+        });
+        Ok(listed)
     }
 }
 
-fn label<'a>(network: &'a NetworkInspect, key: &str) -> Option<&'a str> {
-    network.labels.as_ref()?.get(key).map(String::as_str)
+/// Returns true if the container belongs to a task.
+pub(super) fn is_task(container: &ContainerSummary) -> bool {
+    container.labels.as_ref().is_some_and(|labels| labels.contains_key(LABEL_TASK))
+}
+
+fn keeps_bridge(container: &ContainerSummary, removal: Removal) -> bool {
+    match container.state {
+        // An exited task container is kept only for its logs.
+        Some(ListState::EXITED | ListState::DEAD) => !is_task(container) && removal == Removal::Optional,
+        Some(ListState::CREATED) => is_task(container) || removal == Removal::Optional,
+        _ => true,
+    }
 }
 
 fn is_connected_already(error: &bollard::errors::Error) -> bool {
     matches!(error, bollard::errors::Error::DockerResponseServerError { status_code: 403 | 409, message }
         if message.contains("already exists in network"))
-}
-
-/// The fields of an overlay network's spec that also apply to a bridge.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct BridgeSpec {
-    #[serde(default)]
-    internal: Option<bool>,
-    #[serde(default, rename = "EnableIPv6")]
-    enable_ipv6: Option<bool>,
-    #[serde(default, rename = "IPAM")]
-    ipam: Option<Ipam>,
-    #[serde(default)]
-    labels: Option<HashMap<String, String>>,
-    #[serde(default)]
-    options: Option<HashMap<String, String>>,
-}
-
-/// Label that records a bridge's settings. A network's id is derived from its name, so the id
-/// cannot identify a recreated network.
-const LABEL_SETTINGS: &str = "peer.network.settings";
-
-/// The only overlay driver option that also applies to a bridge.
-pub const MTU: &str = "com.docker.network.driver.mtu";
-
-/// Builds the request that creates the bridge for `network`.
-fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Result<NetworkCreateRequest, OpError> {
-    let bridge_spec: BridgeSpec = serde_json::from_str(spec)
-        .map_err(|error| refused(format!("network {}: cannot parse its spec: {error}", network.name)))?;
-    let mut labels = bridge_spec.labels.unwrap_or_default();
-    labels.insert(LABEL_CLUSTER.to_owned(), cluster.to_string());
-    labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
-    let has_subnets = |ipam: &Ipam| ipam.config.as_ref().is_some_and(|config| !config.is_empty());
-    let ipam = bridge_spec.ipam.filter(has_subnets);
-    let options = bridge_spec.options.and_then(|mut options| Some(HashMap::from([options.remove_entry(MTU)?])));
-    // `Value` orders its keys consistently, so equal settings produce equal text.
-    let settings = serde_json::json!({
-        "internal": bridge_spec.internal.unwrap_or_default(),
-        "ipv6": bridge_spec.enable_ipv6.unwrap_or_default(),
-        "ipam": ipam,
-        "options": options,
-    });
-    labels.insert(LABEL_SETTINGS.to_owned(), settings.to_string());
-    Ok(NetworkCreateRequest {
-        name: network.name.clone(),
-        driver: Some("bridge".to_owned()),
-        internal: bridge_spec.internal,
-        attachable: Some(true),
-        enable_ipv6: bridge_spec.enable_ipv6,
-        ipam,
-        options,
-        labels: Some(labels),
-        ..Default::default()
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use peer_model::ids::{ClusterId, ObjectId};
-    use serde_json::{Value, json};
-
-    fn sent(spec: &str) -> Value {
-        let id = ObjectId::from_u128(9);
-        let network =
-            ResolvedNetwork { id, name: "st_front".into(), spec_json: None, aliases: Vec::new(), overlay: None };
-        serde_json::to_value(request(ClusterId::from_u128(7), &network, spec).unwrap()).unwrap()
-    }
-
-    #[test]
-    fn overlay_spec_becomes_bridge_with_subnet_and_labels() {
-        let spec = r#"{"Name":"st_front","Driver":"overlay","Internal":true,"Options":{"encrypted":"","com.docker.network.driver.mtu":"1400"},
-            "IPAM":{"Driver":"default","Config":[{"Subnet":"10.9.0.0/24"}]},
-            "Labels":{"com.docker.stack.namespace":"st","peer.network":"forged"}}"#;
-        let sent = sent(spec);
-        assert_eq!((&sent["Driver"], &sent["Internal"]), (&json!("bridge"), &json!(true)));
-        assert_eq!(sent["IPAM"]["Config"][0]["Subnet"], "10.9.0.0/24");
-        assert_eq!(sent["Labels"]["peer.network"], ObjectId::from_u128(9).to_string());
-        assert_eq!(sent["Labels"]["com.docker.stack.namespace"], "st");
-        assert_eq!(sent["Options"], json!({ "com.docker.network.driver.mtu": "1400" }));
-    }
-
-    #[test]
-    fn spec_without_subnet_omits_ipam() {
-        let sent = sent(r#"{"Name":"n","Driver":"overlay","IPAM":null,"Options":null,"Labels":null}"#);
-        assert_eq!(sent.get("IPAM"), None);
-        assert_eq!(sent["Name"], "st_front");
-    }
 }

@@ -248,13 +248,14 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         _ => ContainerState::Exited { code: 0, error: String::new(), at: WallTime(0) },
     };
     let networks = summary.network_settings.as_ref().and_then(|n| n.networks.as_ref());
+    let primary = summary.host_config.as_ref().and_then(|host| host.network_mode.as_deref());
     let observed = ObservedContainer {
         name: bare_name(summary.names.as_ref()?.first()?),
         id: summary.id.clone()?,
         task,
         attempt,
         pid: None,
-        address: running(&state).then(|| address(networks)).flatten(),
+        address: running(&state).then(|| address(networks, primary)).flatten(),
         state,
         named_resources: named_resources(labels),
     };
@@ -357,18 +358,20 @@ pub(super) fn probe_target(inspect: &ContainerInspectResponse) -> ProbeTarget {
 }
 
 fn address_of(inspect: &ContainerInspectResponse) -> Option<IpAddr> {
-    address(inspect.network_settings.as_ref().and_then(|settings| settings.networks.as_ref()))
+    let primary = inspect.host_config.as_ref().and_then(|host| host.network_mode.as_deref());
+    address(inspect.network_settings.as_ref().and_then(|settings| settings.networks.as_ref()), primary)
 }
 
-/// Returns the container's address on the default bridge, or else on the first network that has
-/// one. A container on the host network is reached through loopback.
-fn address(networks: Option<&HashMap<String, EndpointSettings>>) -> Option<IpAddr> {
+/// Returns the container's address on the default bridge, on the `primary` network that it was
+/// created with, or else on any network. A container on the host network is reached through
+/// loopback.
+fn address(networks: Option<&HashMap<String, EndpointSettings>>, primary: Option<&str>) -> Option<IpAddr> {
     let networks: BTreeMap<&String, &EndpointSettings> = networks?.iter().collect();
     if networks.keys().any(|name| *name == HOST_NETWORK) {
         return Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
     }
-    let bridge = networks.iter().find(|(name, _)| name.as_str() == "bridge").map(|(_, network)| *network);
-    bridge.into_iter().chain(networks.values().copied()).find_map(|network| {
+    let named = |wanted: &str| networks.iter().find(|(name, _)| name.as_str() == wanted).map(|(_, network)| *network);
+    named("bridge").into_iter().chain(primary.and_then(named)).chain(networks.values().copied()).find_map(|network| {
         let v4 = network.ip_address.as_deref().and_then(|ip| ip.parse().ok());
         v4.or_else(|| network.global_ipv6_address.as_deref().and_then(|ip| ip.parse().ok()))
     })
@@ -393,11 +396,19 @@ mod tests {
     fn host_network_container_has_loopback_address() {
         let address_on = |name: &str, ip: &str| {
             let endpoint = EndpointSettings { ip_address: Some(ip.to_owned()), ..Default::default() };
-            address(Some(&HashMap::from([(name.to_owned(), endpoint)])))
+            address(Some(&HashMap::from([(name.to_owned(), endpoint)])), None)
         };
         assert_eq!(address_on("host", ""), Some([127, 0, 0, 1].into()));
         assert_eq!(address_on("front", "172.18.0.2"), Some([172, 18, 0, 2].into()));
         assert_eq!(address_on("front", ""), None);
+    }
+
+    #[test]
+    fn address_on_primary_network_is_preferred() {
+        let endpoint = |ip: &str| EndpointSettings { ip_address: Some(ip.to_owned()), ..Default::default() };
+        let networks =
+            HashMap::from([("back".to_owned(), endpoint("10.0.1.5")), ("front".to_owned(), endpoint("10.0.2.5"))]);
+        assert_eq!(address(Some(&networks), Some("front")), Some([10, 0, 2, 5].into()));
     }
 
     #[test]

@@ -1,0 +1,189 @@
+//! Conversion of a cluster network to the body of Docker's `POST /networks/create`.
+
+use super::networks::MTU;
+use super::refused;
+use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
+use peer_model::engine::{LABEL_CLUSTER, LABEL_NETWORK, OpError};
+use peer_model::ids::ClusterId;
+use peer_model::network::{Ipv4Net, NETWORK_MTU, Subnet, bridge_name};
+use peer_model::object::ResolvedNetwork;
+use serde::Deserialize;
+use std::collections::HashMap;
+
+/// Label that records a bridge's settings. A network's id is derived from its name, so the id
+/// cannot identify a recreated network.
+pub const LABEL_SETTINGS: &str = "peer.network.settings";
+/// Label that records the range from which the engine takes the addresses of standalone containers.
+/// Only bridges that are connected to the router have it.
+pub const LABEL_BLOCK: &str = "peer.network.block";
+
+const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
+
+/// The fields of an overlay network's spec that also apply to a bridge.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct BridgeSpec {
+    #[serde(default)]
+    internal: Option<bool>,
+    #[serde(default, rename = "EnableIPv6")]
+    enable_ipv6: Option<bool>,
+    #[serde(default, rename = "IPAM")]
+    ipam: Option<Ipam>,
+    #[serde(default)]
+    labels: Option<HashMap<String, String>>,
+    #[serde(default)]
+    options: Option<HashMap<String, String>>,
+}
+
+/// Builds the request that creates the bridge for `network`.
+pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Result<NetworkCreateRequest, OpError> {
+    let spec: BridgeSpec = serde_json::from_str(spec)
+        .map_err(|error| refused(format!("network {}: cannot parse its spec: {error}", network.name)))?;
+    let mut ipam = spec.ipam.unwrap_or_default();
+    let mut options: HashMap<String, String> =
+        spec.options.into_iter().flatten().filter(|(key, _)| key == MTU).collect();
+    if let Some(overlay) = &network.overlay {
+        // IPv6 subnets stay local to each node.
+        let configs = ipam.config.get_or_insert_default();
+        configs.retain(|config| config.subnet.as_ref().is_some_and(|subnet| subnet.contains(':')));
+        configs.insert(0, ipv4_config(&overlay.subnet));
+        let requested_mtu = options.get(MTU).and_then(|text| text.parse().ok());
+        let mtu = requested_mtu.filter(|mtu| (1..NETWORK_MTU).contains(mtu)).unwrap_or(NETWORK_MTU);
+        options.insert(MTU.to_owned(), mtu.to_string());
+        options.insert(BRIDGE_NAME.to_owned(), bridge_name(network.id));
+    }
+    // `Value` orders its keys consistently, so equal settings produce equal text.
+    let settings = serde_json::json!({
+        "internal": spec.internal.unwrap_or_default(),
+        "ipv6": spec.enable_ipv6.unwrap_or_default(),
+        "subnets": ipam.config.as_deref().unwrap_or_default(),
+        "options": options,
+    });
+    let mut labels = spec.labels.unwrap_or_default();
+    labels.insert(LABEL_CLUSTER.to_owned(), cluster.to_string());
+    labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
+    labels.insert(LABEL_SETTINGS.to_owned(), settings.to_string());
+    labels.remove(LABEL_BLOCK);
+    // The block is not part of the settings, because tasks can use a bridge with an outdated block.
+    if let Some((overlay, config)) = network.overlay.as_ref().zip(ipam.config.iter_mut().flatten().next()) {
+        // With a range that holds only the gateway, the engine accepts only static addresses.
+        let range = overlay.block.unwrap_or(Ipv4Net::from(overlay.subnet.gateway)).to_string();
+        labels.insert(LABEL_BLOCK.to_owned(), range.clone());
+        config.ip_range = Some(range);
+    }
+    let has_subnets = ipam.config.as_ref().is_some_and(|config| !config.is_empty());
+    Ok(NetworkCreateRequest {
+        name: network.name.clone(),
+        driver: Some("bridge".to_owned()),
+        internal: spec.internal,
+        attachable: Some(true),
+        enable_ipv6: spec.enable_ipv6,
+        ipam: has_subnets.then(|| Ipam { driver: Some("default".to_owned()), ..ipam }),
+        options: Some(options),
+        labels: Some(labels),
+        ..Default::default()
+    })
+}
+
+fn ipv4_config(subnet: &Subnet) -> IpamConfig {
+    let reserved = subnet.reserved.iter().filter(|address| ![subnet.gateway, subnet.router].contains(address));
+    let reserved = reserved.map(|address| (format!("reserved-{address}"), address.to_string()));
+    IpamConfig {
+        subnet: Some(subnet.prefix.to_string()),
+        ip_range: None,
+        gateway: Some(subnet.gateway.to_string()),
+        auxiliary_addresses: Some(reserved.chain([("router".to_owned(), subnet.router.to_string())]).collect()),
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+    use peer_model::ids::ObjectId;
+    use peer_model::network::OverlayAttachment;
+    use peer_model::time::WallTime;
+    use serde_json::{Value, json};
+    use std::net::Ipv4Addr;
+
+    /// Returns the network `10.0.NUMBER.0/24`, on which a task has the address that ends in 5.
+    pub fn overlay(name: &str, number: u8, internal: bool) -> ResolvedNetwork {
+        let (id, host) = (ObjectId::from_u128(number.into()), |last| Ipv4Addr::new(10, 0, number, last));
+        let prefix = Ipv4Net::new_assert(host(0), 24);
+        let subnet = Subnet {
+            network: id,
+            name: name.to_owned(),
+            network_created: WallTime(0),
+            prefix,
+            range: prefix,
+            gateway: host(1),
+            router: host(254),
+            reserved: [host(7)].into(),
+            internal,
+            attachable: true,
+        };
+        let overlay = Some(OverlayAttachment { subnet, block: None, address: Some(host(5)) });
+        ResolvedNetwork { id, name: name.to_owned(), spec_json: Some("{}".to_owned()), aliases: Vec::new(), overlay }
+    }
+
+    fn sent_for(network: &ResolvedNetwork, spec: &str) -> Value {
+        serde_json::to_value(request(ClusterId::from_u128(7), network, spec).unwrap()).unwrap()
+    }
+
+    fn sent(spec: &str) -> Value {
+        sent_for(&ResolvedNetwork { overlay: None, ..overlay("st_front", 9, false) }, spec)
+    }
+
+    #[test]
+    fn routed_bridge_has_allocated_addresses_and_keeps_ipv6() {
+        let network = overlay("front", 9, false);
+        let spec = r#"{"EnableIPv6": true, "IPAM": {"Config": [
+            {"Subnet": "fd00::/64"}, {"Subnet": "10.0.9.0/24", "IPRange": "10.0.9.0/25"}]}}"#;
+        let sent = sent_for(&network, spec);
+        let ipv4 = json!({"Subnet": "10.0.9.0/24", "Gateway": "10.0.9.1", "IPRange": "10.0.9.1/32",
+            "AuxiliaryAddresses": {"router": "10.0.9.254", "reserved-10.0.9.7": "10.0.9.7"}});
+        assert_eq!(sent["IPAM"]["Config"], json!([ipv4, {"Subnet": "fd00::/64"}]));
+        assert_eq!(sent["Options"], json!({MTU: "1400", BRIDGE_NAME: bridge_name(network.id)}));
+        assert_eq!(sent["EnableIPv6"], true);
+    }
+
+    #[test]
+    fn routed_bridge_keeps_only_a_lower_mtu() {
+        for (requested, expected) in [("1300", "1300"), ("9000", "1400"), ("0", "1400"), ("many", "1400")] {
+            let spec = json!({"Options": {MTU: requested}}).to_string();
+            assert_eq!(sent_for(&overlay("front", 9, false), &spec)["Options"][MTU], expected, "{requested}");
+        }
+    }
+
+    #[test]
+    fn new_block_changes_range_but_not_settings() {
+        let mut network = overlay("front", 9, false);
+        let before = sent_for(&network, "{}");
+        network.overlay.as_mut().unwrap().block = "10.0.9.224/28".parse().ok();
+        let after = sent_for(&network, "{}");
+        assert_eq!(after["IPAM"]["Config"][0]["IPRange"], "10.0.9.224/28");
+        assert_eq!(after["Labels"][LABEL_BLOCK], "10.0.9.224/28");
+        assert_eq!(after["Labels"][LABEL_SETTINGS], before["Labels"][LABEL_SETTINGS]);
+        network.overlay.as_mut().unwrap().subnet.router = Ipv4Addr::new(10, 0, 9, 2);
+        assert_ne!(sent_for(&network, "{}")["Labels"][LABEL_SETTINGS], before["Labels"][LABEL_SETTINGS]);
+    }
+
+    #[test]
+    fn overlay_spec_becomes_bridge_with_subnet_and_labels() {
+        let spec = r#"{"Name":"st_front","Driver":"overlay","Internal":true,"Options":{"encrypted":"","com.docker.network.driver.mtu":"1400"},
+            "IPAM":{"Driver":"default","Config":[{"Subnet":"10.9.0.0/24"}]},
+            "Labels":{"com.docker.stack.namespace":"st","peer.network":"forged"}}"#;
+        let sent = sent(spec);
+        assert_eq!((&sent["Driver"], &sent["Internal"]), (&json!("bridge"), &json!(true)));
+        assert_eq!(sent["IPAM"]["Config"][0]["Subnet"], "10.9.0.0/24");
+        assert_eq!(sent["Labels"]["peer.network"], ObjectId::from_u128(9).to_string());
+        assert_eq!(sent["Labels"]["com.docker.stack.namespace"], "st");
+        assert_eq!(sent["Options"], json!({ "com.docker.network.driver.mtu": "1400" }));
+    }
+
+    #[test]
+    fn spec_without_subnet_omits_ipam() {
+        let sent = sent(r#"{"Name":"n","Driver":"overlay","IPAM":null,"Options":null,"Labels":null}"#);
+        assert_eq!(sent.get("IPAM"), None);
+        assert_eq!(sent["Name"], "st_front");
+    }
+}

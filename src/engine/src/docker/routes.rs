@@ -1,0 +1,40 @@
+//! The node's IPv4 routes. A bridge adds a route for its subnet, which must not hide another one.
+
+use peer_model::network::{Ipv4Net, SUBNET_PREFIX_LENGTHS, overlaps};
+use std::net::Ipv4Addr;
+
+/// Returns the destination and the interface of a route in the main table that overlaps `subnet`.
+pub fn find_overlap(subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
+    find_in(&std::fs::read_to_string("/proc/net/route").ok()?, subnet)
+}
+
+fn find_in(table: &str, subnet: Ipv4Net) -> Option<(Ipv4Net, String)> {
+    // Shorter prefixes are default routes. A VPN often installs one as two halves.
+    let is_specific = |route: Ipv4Net| route.prefix_len() >= *SUBNET_PREFIX_LENGTHS.start();
+    table.lines().filter_map(parse).find(|(route, _)| is_specific(*route) && overlaps(*route, subnet))
+}
+
+fn parse(line: &str) -> Option<(Ipv4Net, String)> {
+    let address = |hex| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
+    let mut fields = line.split_whitespace();
+    let (interface, destination, mask) = (fields.next()?, fields.next()?, fields.nth(5)?);
+    Some((Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?, interface.to_owned()))
+}
+
+#[cfg(all(test, target_endian = "little"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlap_is_found_with_all_but_default_routes() {
+        let table = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT
+            eth0 00000000 0100090A 0003 0 0 0 00000000 0 0 0
+            tun0 00000000 0100090A 0003 0 0 0 00000080 0 0 0
+            eth1 0000090A 00000000 0001 0 0 0 0000FFFF 0 0 0";
+        let found = |subnet: &str| find_in(table, subnet.parse().unwrap());
+        let expected = Some(("10.9.0.0/16".parse().unwrap(), "eth1".to_owned()));
+        assert_eq!(found("10.9.4.0/24"), expected);
+        assert_eq!(found("10.0.0.0/8"), expected);
+        assert_eq!(found("10.10.0.0/16"), None);
+    }
+}
