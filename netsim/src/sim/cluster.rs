@@ -132,7 +132,7 @@ impl Cluster {
             addr: SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 2377)),
             agent_version: "sim".to_owned(),
             timing: self.timing,
-            network: peer_model::network::NetworkSupport::Unavailable(String::new()),
+            network: self.nodes[n].router.support(self.nodes[n].id),
             durable,
             first_boot: first,
             alloc_record: if self.metrics.is_some() { metrics::intern_record } else { Arc::new },
@@ -192,6 +192,8 @@ impl Cluster {
         node.disk.crash(&mut self.disk_rng);
         if power_loss {
             node.clock.reboot(ctx.now);
+            node.router.reset();
+            node.standalone.containers.clear();
         }
         self.requests.abandon(n);
         self.check.after_stop(ctx, &mut self.nodes, n);
@@ -256,7 +258,14 @@ impl Cluster {
             Effect::Engine { op, operation } => self.engine_submit(ctx, n, op, operation),
             Effect::Publish { version, table } => self.nodes[n].mesh.publish(ctx, &mut self.rng, version, table),
             Effect::AwaitDrained { task, .. } => self.nodes[n].mesh.await_drained(ctx, task),
-            Effect::UpdateNetwork { .. } | Effect::AwaitNetworkDrained { .. } => {}
+            Effect::UpdateNetwork { version, changes } => {
+                let node = &mut self.nodes[n];
+                node.router.update(ctx, node.generation, version, changes);
+            }
+            Effect::AwaitNetworkDrained { task, .. } => {
+                let node = &mut self.nodes[n];
+                node.router.await_drained(ctx, node.generation, task);
+            }
             Effect::Reply { id, reply } => self.requests.handle_reply(ctx, &self.nodes, &mut self.check, n, id, reply),
             Effect::Ban(nodes) => {
                 self.nodes[n].banned = nodes;
@@ -267,6 +276,7 @@ impl Cluster {
                 ctx.log(Some(n), || "stopped".to_owned());
                 if self.nodes[n].removal_noticed {
                     self.nodes[n].gone = true;
+                    self.nodes[n].router.reset();
                 }
                 self.stop_process(ctx, n, true, false);
                 if let Some(at) = self.nodes[n].restart_at {
@@ -349,8 +359,15 @@ impl Cluster {
     pub fn engine_submit(&mut self, ctx: &mut Context, n: usize, op: OpId, operation: EngineOp) {
         self.check.ids.check_op_id(ctx, n, op);
         check::tasks::check_engine_op(ctx, &self.nodes, &self.check.records, n, &operation);
+        let mut not_before = 0;
+        if let EngineOp::Create(plan) = &operation {
+            self.check.addresses.check_create(ctx, &self.nodes, n, plan);
+            // The driver first connects the router to the container's networks. The router handles
+            // that request after the updates that it has already received.
+            not_before = self.nodes[n].router.busy_until().filter(|_| !plan.networks.is_empty()).unwrap_or(0);
+        }
         let (engine, host) = self.nodes[n].engine_and_host();
-        engine.submit(ctx, host, op, operation);
+        engine.submit(ctx, host, op, operation, not_before);
     }
 
     /// Handles a scheduled event of node `n`'s engine.

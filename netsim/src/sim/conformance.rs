@@ -39,6 +39,8 @@ impl DriverHarness {
             client_interval_ms: 0,
             keep_nodes_down: false,
             tombstone_retention_s: None,
+            nodes_without_router: (0..nodes).collect(),
+            router_stall_permille: 0,
         };
         let plan = Plan {
             seed,

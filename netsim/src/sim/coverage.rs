@@ -41,6 +41,17 @@ pub const ALL: &[&str] = &[
     "a disk was full",
     "an engine response was lost",
     "the voter set changed",
+    "a container queried the names of another network",
+    "a container was restarted with its address",
+    "a router drained a task",
+    "a router reported an unreachable peer",
+    "a router was slow to apply an update",
+    "a router's table outlived an agent restart",
+    "a standalone container got an address",
+    "a subnet was released",
+    "a task was replaced because it lost its address",
+    "a task was waiting for an address",
+    "an address was reused by another task",
 ];
 
 /// The probe for a detected disk rollback. Only the `rewind` profile can reach it.

@@ -19,7 +19,7 @@ use super::trace::TimelineEvent;
 use crate::rng::Rng;
 use peer_core::Core;
 use peer_model::engine::*;
-use peer_model::ids::TaskId;
+use peer_model::ids::{ObjectId, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -101,6 +101,11 @@ impl Container {
             && self.accepts_at <= now
             && !matches!(self.state, ContainerState::Running { health: Health::Unhealthy | Health::Starting })
     }
+}
+
+/// Iterates over a container's cluster networks in order, each with the container's address.
+pub fn overlay_addresses(plan: &ContainerPlan) -> impl Iterator<Item = (ObjectId, Ipv4Addr)> {
+    plan.networks.iter().filter_map(|network| Some((network.id, network.overlay.as_ref()?.address?)))
 }
 
 /// An operation that the engine has not completed yet.
@@ -252,8 +257,9 @@ impl Engine {
         host.schedule_in(ctx, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(host.generation));
     }
 
-    /// Accepts an operation from the agent and schedules its processing.
-    pub fn submit(&mut self, ctx: &mut Context, host: Host<'_>, op: OpId, operation: EngineOp) {
+    /// Accepts an operation from the agent and schedules its processing, at the true time
+    /// `not_before` or later.
+    pub fn submit(&mut self, ctx: &mut Context, host: Host<'_>, op: OpId, operation: EngineOp, not_before: u64) {
         let (now, generation, mean) = (ctx.now, host.generation, self.mean_latency_us);
         self.operations += u64::from(!matches!(operation, EngineOp::List));
         if !self.reported_up {
@@ -269,7 +275,7 @@ impl Engine {
         };
         self.last_op_number += 1;
         let number = self.last_op_number;
-        let mut at = (now + MS + duration).max(self.hung_until);
+        let mut at = (now.max(not_before) + MS + duration).max(self.hung_until);
         if let EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } = &operation {
             let busy_until = self.busy_until.entry(name.clone()).or_default();
             at = at.max(*busy_until + 1);
@@ -520,6 +526,9 @@ impl Engine {
                 if !self.images.contains(image) {
                     return refused(format!("No such image: {image}"));
                 }
+                if let Some(network) = plan.networks.iter().find(|network| network.spec_json.is_none()) {
+                    return refused(format!("network {} was removed", network.name));
+                }
                 self.last_address = self.last_address.wrapping_add(1);
                 let [high, low] = self.last_address.to_be_bytes();
                 let container = Container {
@@ -580,6 +589,11 @@ impl Engine {
             return Ok(());
         }
         let ports: Vec<u16> = c.plan.host_ports.iter().map(|p| p.published).filter(|p| *p != 0).collect();
+        let addresses: Vec<_> = overlay_addresses(&c.plan).collect();
+        let has_address = |c: &Container| c.is_running() && overlay_addresses(&c.plan).any(|a| addresses.contains(&a));
+        if self.containers.values().any(has_address) {
+            return Err(OpError::Refused("Address already in use".to_owned()));
+        }
         let binds = |c: &Container| c.is_running() && c.plan.host_ports.iter().any(|p| ports.contains(&p.published));
         if self.containers.values().any(binds) {
             return Err(OpError::Refused(

@@ -1,6 +1,6 @@
 //! The events in the simulator's queue.
 
-use peer_core::io::PersistId;
+use peer_core::io::{Event, PersistId};
 use peer_model::engine::EngineEvent;
 use peer_model::ids::{NodeId, TaskId};
 use peer_routing::RouteTable;
@@ -92,6 +92,20 @@ pub enum SimEvent {
         /// The event.
         event: MeshSimEvent,
     },
+    /// A node's router applies the updates that are due.
+    RouterApply {
+        /// The affected node.
+        node: usize,
+    },
+    /// A report about the router or the standalone containers reaches the agent.
+    Report {
+        /// The affected node.
+        node: usize,
+        /// The generation of the agent to which the report was sent.
+        generation: u32,
+        /// The report.
+        event: Box<Event>,
+    },
     /// A client starts a new request.
     NewClientRequest,
     /// The client request with this id tries the next backend.
@@ -135,6 +149,7 @@ impl SimEvent {
             Self::Deliver { to, .. } => Some(*to),
             Self::LinkTimeout { from, .. } | Self::Dialed { from, .. } => Some(*from),
             Self::Mesh { node, .. }
+            | Self::Report { node, .. }
             | Self::Engine { node, event: EngineSimEvent::Notify(..) | EngineSimEvent::Snapshot(_) } => Some(*node),
             _ => None,
         }

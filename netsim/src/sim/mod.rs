@@ -14,7 +14,7 @@
 //! - `cluster` runs the cores and executes their effects.
 //! - `check` holds the invariant checks.
 //! - `net` and `node` simulate the network and the machines. A machine has a `clock`, a `disk`, an
-//!   `engine` and a `mesh`.
+//!   `engine`, a `mesh`, a `router` and `standalone` containers.
 //! - `context` holds the time, the queue of `event`s and the results of the run.
 //!
 //! The public modules create plans ([`generate`], [`shrink`]), run them ([`run`], [`scale`]) and
@@ -41,10 +41,12 @@ mod node;
 mod notices;
 pub mod plan;
 mod requests;
+mod router;
 pub mod run;
 pub mod scale;
 pub mod shrink;
 mod spec;
+mod standalone;
 pub mod timeline;
 pub mod trace;
 mod workload;

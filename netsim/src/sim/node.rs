@@ -1,4 +1,5 @@
-//! Simulated machines. Each has clocks, a disk, a Docker Engine, a data plane and an agent process.
+//! Simulated machines. Each has clocks, a disk, a Docker Engine, a data plane, a router and an
+//! agent process.
 
 use super::clock::Clock;
 use super::context::Context;
@@ -7,6 +8,8 @@ use super::engine::{Engine, Host};
 use super::event::SimEvent;
 use super::mesh::Mesh;
 use super::plan::{Fault, Plan};
+use super::router::Router;
+use super::standalone::Standalone;
 use crate::rng::Rng;
 use peer_core::Core;
 use peer_core::io::{Event, FirstBoot};
@@ -39,6 +42,10 @@ pub struct Node {
     pub engine: Engine,
     /// The node's data plane.
     pub mesh: Mesh,
+    /// The node's router on the cluster network.
+    pub router: Router,
+    /// The node's containers that are not tasks.
+    pub standalone: Standalone,
     /// The nodes whose connections this node rejects.
     pub banned: BTreeSet<NodeId>,
     /// The settings for the agent's first boot on this machine.
@@ -93,6 +100,8 @@ impl Node {
             disk: Disk::new(restores_disks),
             engine: Engine::new(plan.seed, index, conditions.engine_latency_us),
             mesh: Mesh::default(),
+            router: Router::new(plan, index),
+            standalone: Standalone::default(),
             banned: BTreeSet::new(),
             first_boot: None,
             paused_until: 0,
@@ -271,6 +280,8 @@ impl Nodes {
         node.writes_rejected = false;
         node.disk.wipe();
         node.engine.wipe();
+        node.router.reset();
+        node.standalone = Standalone::default();
     }
 }
 

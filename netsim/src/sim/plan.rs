@@ -71,6 +71,12 @@ pub struct Conditions {
     /// How long tombstones are kept. `None` uses the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tombstone_retention_s: Option<u64>,
+    /// Indexes of the nodes that do not take part in the cluster network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes_without_router: Vec<usize>,
+    /// Probability in permille that a router takes seconds to apply an update.
+    #[serde(default)]
+    pub router_stall_permille: u32,
 }
 
 /// An operator request and its timing.
@@ -132,6 +138,64 @@ pub enum Op {
     /// Adds a new machine. New machines get the indexes after the initial nodes, in the order in
     /// which they join.
     Join,
+    /// Creates a network.
+    CreateNetwork {
+        /// The network's name.
+        network: String,
+        /// The network's settings.
+        #[serde(default)]
+        spec: NetworkParams,
+    },
+    /// Removes a network.
+    RemoveNetwork {
+        /// The network's name.
+        network: String,
+    },
+    /// Replaces the cluster's network settings.
+    NetworkSettings {
+        /// The only address pool, such as `10.192.0.0/10`.
+        pool: String,
+        /// The prefix length of an allocated subnet.
+        subnet_prefix_len: u8,
+        /// Whether the tunnel between nodes is encrypted.
+        encrypted: bool,
+    },
+    /// Runs a standalone container on the node that receives the request.
+    RunContainer {
+        /// The container's name.
+        container: String,
+        /// The name of its network. The container waits until that network is attachable.
+        network: String,
+    },
+    /// Removes a standalone container from the node that runs it.
+    RemoveContainer {
+        /// The container's name.
+        container: String,
+    },
+}
+
+/// The settings of a network.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NetworkParams {
+    /// The subnet, such as `10.9.0.0/28`. With `None`, the leader allocates one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<String>,
+    /// Whether the network gives no access to the outside.
+    pub internal: bool,
+    /// Whether standalone containers may attach.
+    pub attachable: bool,
+}
+
+/// A service's attachment to a network.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NetworkAttachment {
+    /// The network's name.
+    pub network: String,
+    /// Further DNS names of the service on that network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
 }
 
 /// The settings from which the simulator builds a service spec.
@@ -174,6 +238,12 @@ pub struct ServiceParams {
     /// update settings above.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub omit_update_config: bool,
+    /// Whether the service's names resolve to its tasks instead of a virtual IP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dns_round_robin: bool,
+    /// The service's networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<NetworkAttachment>,
 }
 
 impl ServiceParams {
@@ -194,6 +264,8 @@ impl ServiceParams {
             excluded_node: None,
             stop_after_disconnect_s: 0,
             omit_update_config: false,
+            dns_round_robin: false,
+            networks: Vec::new(),
         }
     }
 }
@@ -216,6 +288,8 @@ pub enum Change {
     Replicas(u64),
     /// Replaces all tasks, like `docker service update --force`.
     Force,
+    /// Replaces the service's networks.
+    Networks(Vec<NetworkAttachment>),
 }
 
 /// A fault and its start time.

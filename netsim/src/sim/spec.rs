@@ -1,6 +1,6 @@
 //! Builds and edits Docker `ServiceSpec` JSON for the simulated operators.
 
-use super::plan::{Change, ServiceParams};
+use super::plan::{Change, NetworkAttachment, NetworkParams, ServiceParams};
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
 use serde_json::{Value, json};
 
@@ -40,6 +40,12 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
     if !ports.is_empty() {
         spec["EndpointSpec"] = json!({"Mode": "vip", "Ports": ports});
     }
+    if params.dns_round_robin {
+        spec["EndpointSpec"]["Mode"] = json!("dnsrr");
+    }
+    if !params.networks.is_empty() {
+        spec["TaskTemplate"]["Networks"] = attachments_json(&params.networks);
+    }
     if params.reserve_milli_cpus != 0 {
         spec["TaskTemplate"]["Resources"] =
             json!({"Reservations": {"NanoCPUs": params.reserve_milli_cpus * NANOS_PER_MS}});
@@ -58,6 +64,17 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
     spec.to_string()
 }
 
+fn attachments_json(networks: &[NetworkAttachment]) -> Value {
+    networks.iter().map(|attachment| json!({"Target": attachment.network, "Aliases": attachment.aliases})).collect()
+}
+
+/// Returns the JSON spec of a network with these settings.
+pub fn network_json(name: &str, params: &NetworkParams) -> String {
+    let config: Vec<Value> = params.subnet.iter().map(|subnet| json!({"Subnet": subnet})).collect();
+    let NetworkParams { internal, attachable, .. } = params;
+    json!({"Name": name, "Internal": internal, "Attachable": attachable, "IPAM": {"Config": config}}).to_string()
+}
+
 /// Returns the spec with `change` applied. Returns `None` if the spec is not valid JSON, or if the
 /// change scales a global service.
 pub fn apply_change(spec_json: &str, change: &Change) -> Option<String> {
@@ -68,6 +85,7 @@ pub fn apply_change(spec_json: &str, change: &Change) -> Option<String> {
             let replicated = spec["Mode"].get_mut("Replicated")?;
             replicated["Replicas"] = json!(replicas);
         }
+        Change::Networks(networks) => spec["TaskTemplate"]["Networks"] = attachments_json(networks),
         Change::Force => {
             let count = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
             spec["TaskTemplate"]["ForceUpdate"] = json!(count + 1);
@@ -97,11 +115,14 @@ mod tests {
             excluded_node: Some("n1".into()),
             stop_after_disconnect_s: 0,
             omit_update_config: false,
+            dns_round_robin: false,
+            networks: vec![NetworkAttachment { network: "front".into(), aliases: vec!["app".into()] }],
         };
         let first = spec_json("web", &params);
         let spec = peer_model::spec::parse(&first).unwrap();
         assert_eq!(spec.update.parallelism, 2);
-        for change in [Change::Image("app:2".into()), Change::Replicas(5), Change::Force] {
+        for change in [Change::Image("app:2".into()), Change::Replicas(5), Change::Force, Change::Networks(Vec::new())]
+        {
             let text = apply_change(&first, &change).unwrap();
             assert_ne!(text, first);
             peer_model::spec::parse(&text).unwrap();

@@ -1,16 +1,19 @@
 //! Simulated operators. Each sends a planned request to one node, as the CLI would. Accepted writes
 //! are recorded so that the checks can verify their durability.
 
+use super::check::addresses::network_id;
 use super::clock::MS;
 use super::cluster::Cluster;
 use super::context::Context;
 use super::event::SimEvent;
-use super::plan::{Op, Plan, PlannedOp};
+use super::plan::{NetworkParams, Op, Plan, PlannedOp};
 use super::requests::PendingRequest;
 use super::spec;
 use peer_core::io::Request;
 use peer_model::ids::{NodeId, ServiceId};
+use peer_model::network::NetworkSettings;
 use peer_model::node::{Availability, Liveness};
+use peer_model::object::ObjectKind;
 use peer_model::record::Key;
 use std::collections::BTreeMap;
 
@@ -47,6 +50,17 @@ impl Workload {
             return self.join(ctx, cluster, op_index);
         }
         let Some(node) = cluster.nodes.first_responsive(planned.node, ctx.now) else { return };
+        match &planned.op {
+            Op::RunContainer { container, network } if cluster.nodes[node].router.is_present => {
+                ctx.log(Some(node), || format!("operator: {:?}", planned.op));
+                return cluster.nodes[node].standalone.run(container, network_id(cluster.id, network));
+            }
+            Op::RemoveContainer { container } => {
+                ctx.log(None, || format!("operator: {:?}", planned.op));
+                return cluster.nodes.iter_mut().for_each(|node| _ = node.standalone.containers.remove(container));
+            }
+            _ => {}
+        }
         let Some((request, key)) = build_request(cluster, node, &planned.op) else {
             ctx.log(Some(node), || format!("operator: nothing to do for {:?}", planned.op));
             return;
@@ -94,6 +108,26 @@ impl Workload {
         ctx.coverage.hit("a node joined a running cluster");
         cluster.nodes[node].gone = false;
         ctx.schedule_in(MS, SimEvent::Start { node });
+    }
+}
+
+/// Creates a network again that was removed although a service needs it, as an operator would.
+///
+/// A node refuses to remove a network that is in use, but another node may have accepted the
+/// service at the same time.
+pub fn recreate_missing_network(ctx: &mut Context, cluster: &mut Cluster) {
+    let Some(leader) = cluster.nodes.leader(ctx.now) else { return };
+    let Some(inspector) = cluster.nodes[leader].core.as_ref().map(|core| core.inspect()) else { return };
+    let store = inspector.store();
+    let live = store.tasks().filter(|task| task.desired.is_live());
+    let specs = live.filter_map(|task| inspector.parsed_spec(task.revision));
+    let mut names = specs.flat_map(|spec| &spec.task.container.networks).map(|reference| &reference.target);
+    let exists = |name: &String| store.objects(ObjectKind::Network).any(|network| network.name == *name);
+    let Some(name) = names.find(|name| !exists(name)) else { return };
+    let op = Op::CreateNetwork { network: name.clone(), spec: NetworkParams::default() };
+    ctx.log(Some(leader), || format!("operator: {op:?}"));
+    if let Some((request, _)) = build_request(cluster, leader, &op) {
+        cluster.request(ctx, leader, request, None);
     }
 }
 
@@ -159,7 +193,20 @@ fn build_request(cluster: &Cluster, node: usize, op: &Op) -> Option<(Request, Ke
             let request = Request::UpdateNode { id, version: None, availability: Some(availability), labels: None };
             (request, Key::NodeSpec(id))
         }
-        Op::Join => return None,
+        Op::CreateNetwork { network, spec } => {
+            let (kind, spec_json) = (ObjectKind::Network, spec::network_json(network, spec));
+            let key = Key::Object(kind, network_id(cluster.id, network));
+            (Request::CreateObject { kind, spec_json, data: Vec::new() }, key)
+        }
+        Op::RemoveNetwork { network } => {
+            let (kind, id) = (ObjectKind::Network, network_id(cluster.id, network));
+            (Request::RemoveObject { kind, id }, Key::Object(kind, id))
+        }
+        &Op::NetworkSettings { ref pool, subnet_prefix_len, encrypted } => {
+            let settings = NetworkSettings { address_pools: vec![pool.parse().ok()?], subnet_prefix_len, encrypted };
+            (Request::SetNetworkSettings(settings), Key::NetworkSettings)
+        }
+        Op::Join | Op::RunContainer { .. } | Op::RemoveContainer { .. } => return None,
         Op::RemoveNode { target: n } => {
             let id = target(*n)?;
             (Request::RemoveNode { id, force: true }, Key::NodeSpec(id))

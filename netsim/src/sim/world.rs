@@ -28,7 +28,8 @@ use super::event::{MeshSimEvent, SimEvent};
 use super::faults::{self, FaultInjector};
 use super::metrics::Metrics;
 use super::plan::Plan;
-use super::workload::Workload;
+use super::workload::{self, Workload};
+use super::{router, standalone};
 use peer_core::io::{Event, MeshEvent};
 
 /// The complete state of a simulation.
@@ -138,6 +139,7 @@ impl World {
             SimEvent::Written { node, generation, .. }
             | SimEvent::WriteFailed { node, generation, .. }
             | SimEvent::Mesh { node, generation, .. }
+            | SimEvent::Report { node, generation, .. }
                 if !nodes[node].is_running(generation) => {}
             SimEvent::Written { node, id, .. } => cluster.complete_write(ctx, node, id),
             SimEvent::WriteFailed { node, id, .. } => cluster.fail_write(ctx, node, id),
@@ -154,6 +156,8 @@ impl World {
                     cluster.dispatch(ctx, node, event);
                 }
             }
+            SimEvent::RouterApply { node } => nodes[node].router.apply(ctx),
+            SimEvent::Report { node, event, .. } => cluster.dispatch(ctx, node, *event),
             SimEvent::Engine { node, event } => cluster.engine_event(ctx, node, event),
             SimEvent::EngineRecovered { node } => {
                 let (engine, host) = nodes[node].engine_and_host();
@@ -177,11 +181,14 @@ impl World {
         for n in 0..cluster.nodes.len() {
             cluster.nodes[n].check_event_rate(ctx);
             self.clients.retry_waiting(ctx, &mut cluster.nodes, n);
+            router::probe_peers(ctx, &mut cluster.nodes, &cluster.net, n);
+            standalone::synchronize(ctx, &mut cluster.nodes[n]);
         }
         cluster.check.each_second(ctx, &mut cluster.nodes);
         if ctx.faults_ended {
             faults::remove_replaced(ctx, cluster);
             faults::power_off_stranded_node(ctx, cluster);
+            workload::recreate_missing_network(ctx, cluster);
             self.convergence.check(ctx, &cluster.nodes, &cluster.check.records);
         } else if ctx.now >= self.faults_end_at {
             self.faults.end_all(ctx, cluster);

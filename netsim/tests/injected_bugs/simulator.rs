@@ -13,4 +13,7 @@ fn simulator_detects_every_injected_bug() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     println!("{stdout}");
     assert!(output.status.success(), "{stdout}");
+    for expected in ["duplicate-address: N1", "confirms-before-network-applied: N2", "dns-ignores-networks: N3"] {
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
+    }
 }

@@ -51,6 +51,12 @@ impl<'a> Inspector<'a> {
         self.core.cluster.lease.held_term(now).is_some() && self.core.leader.is_ready()
     }
 
+    /// Returns true if this node is the active leader and has planned since its records last
+    /// changed.
+    pub fn has_planned(self, now: MonoTime) -> bool {
+        self.is_active_leader(now) && !self.core.leader.has_pending_plan(now)
+    }
+
     /// Returns this node's current voter set.
     pub fn voter_set(self) -> &'a VoterSet {
         self.core.cluster.lease.voter_set()

@@ -6,9 +6,12 @@
 //! - P7: after that, no record or container changes.
 //! - S3: no acknowledged write is lost.
 //!
-//! The conditions for services, drains and routes are in `desired_state`.
+//! The conditions for services, drains and routes are in `desired_state`. Those for the cluster
+//! network are in `addresses` and `network`.
 
+use super::addresses::unsettled_address;
 use super::desired_state::{failing_rollout_allowance_us, stale_route, unconverged_service, unfinished_drain};
+use super::network::stale_table;
 use super::records::RecordChecker;
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
@@ -43,6 +46,8 @@ pub struct ConvergenceChecker {
     activity_counters: Vec<(u64, u64)>,
     /// Each node's generation and change counter when the cluster was last found converged.
     converged_versions: Vec<(u32, u64)>,
+    /// Each router's change counter at that time.
+    converged_tables: Vec<u64>,
     last_activity_at: u64,
     /// The merged version vector of all nodes, sampled 10 to 20 seconds ago.
     older_vector: VersionVector,
@@ -82,6 +87,7 @@ impl ConvergenceChecker {
             }
             None => {
                 self.converged_versions = store_versions(nodes);
+                self.converged_tables = table_versions(nodes);
                 self.check_quiescence(ctx, nodes, records);
             }
         }
@@ -144,6 +150,16 @@ impl ConvergenceChecker {
         unconverged_service(nodes, now, core)
             .or_else(|| unfinished_drain(nodes, core))
             .or_else(|| stale_route(nodes, now, core))
+            .or_else(|| self.unconverged_network(nodes, core))
+    }
+
+    /// Checks N1 and N4, unless no record and no table has changed since they last held.
+    fn unconverged_network(&self, nodes: &Nodes, leader: &Core) -> Option<(&'static str, String)> {
+        if self.converged_versions == store_versions(nodes) && self.converged_tables == table_versions(nodes) {
+            return None;
+        }
+        let mut members = nodes.iter().filter(|node| !node.gone);
+        unsettled_address(nodes, leader).or_else(|| Some(("N4", members.find_map(|node| stale_table(nodes, node))?)))
     }
 
     /// Describes a difference between the replicas (S1). While a failing service keeps producing
@@ -241,6 +257,10 @@ impl ConvergenceChecker {
 /// changes on any node.
 fn store_versions(nodes: &Nodes) -> Vec<(u32, u64)> {
     nodes.iter().map(|n| (n.generation, n.core.as_ref().map_or(0, Core::change_count))).collect()
+}
+
+fn table_versions(nodes: &Nodes) -> Vec<u64> {
+    nodes.iter().map(|node| node.router.change_count).collect()
 }
 
 /// Returns whether a service uses a broken image, so that its tasks are expected to restart

@@ -6,6 +6,7 @@
 //! - D3: a drained node is empty if its tasks can run elsewhere.
 //! - E3: every node routes to exactly the serving tasks.
 
+use super::addresses::has_free_addresses;
 use crate::sim::clock::SECOND;
 use crate::sim::engine::ImageBehavior;
 use crate::sim::node::Nodes;
@@ -43,7 +44,7 @@ pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'st
             core.inspect().store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live()).collect();
         // A task with placement requirements may stay unscheduled, but it must have a reason.
         let unplaced = tasks.iter().filter(|t| t.node.is_none()).count();
-        let awaits_capacity = unplaced > 0 && !fits_anywhere(&service.spec);
+        let awaits_capacity = unplaced > 0 && !fits_anywhere(core, &service.spec);
         if let Some(rollout) = service.rollout.as_ref().filter(|r| r.state.is_active() && !awaits_capacity) {
             let state = rollout.state.as_str();
             return Some((
@@ -74,7 +75,7 @@ pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'st
             Mode::ReplicatedJob { .. } | Mode::GlobalJob => continue,
         };
         let expected = match service.spec.mode {
-            _ if fits_anywhere(&service.spec) => expected,
+            _ if fits_anywhere(core, &service.spec) => expected,
             Mode::Replicated(_) if serving + unplaced >= expected => serving.min(expected),
             Mode::Replicated(_) => expected,
             _ => serving.min(expected),
@@ -84,9 +85,8 @@ pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'st
         let previous_spec =
             paused.filter(|r| r.state == RolloutState::Paused).and_then(|r| core.inspect().parsed_spec(r.from?));
         let image_works = match paused {
-            Some(_) => {
-                previous_spec.is_some_and(|spec| is_working_image(&spec.task.container.image) && fits_anywhere(spec))
-            }
+            Some(_) => previous_spec
+                .is_some_and(|spec| is_working_image(&spec.task.container.image) && fits_anywhere(core, spec)),
             None => image_works,
         };
         // Every task must have the current spec, except on a node that accepts no new tasks.
@@ -179,7 +179,7 @@ pub fn unfinished_drain(nodes: &Nodes, core: &Core) -> Option<(&'static str, Str
     // A task may stay if it has placement requirements, a broken image or a paused rollout.
     let can_move = |s: &ServiceView| {
         let image_works = is_working_image(&s.spec.task.container.image);
-        fits_anywhere(&s.spec) && image_works && s.rollout.as_ref().is_none_or(|r| !r.state.is_paused())
+        fits_anywhere(core, &s.spec) && image_works && s.rollout.as_ref().is_none_or(|r| !r.state.is_paused())
     };
     let services: BTreeSet<ServiceId> =
         core.query().services().iter().filter(|s| can_move(s)).map(|s| s.service.id).collect();
@@ -234,13 +234,14 @@ pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'static str
     None
 }
 
-/// Returns whether the service has no reservations, constraints or host ports, so that any active
-/// node can run it.
-fn fits_anywhere(spec: &ServiceSpec) -> bool {
+/// Returns whether the service has no reservations, constraints or host ports, and its networks have
+/// free addresses, so that any active node can run it.
+fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
     spec.task.resources.reserve_nano_cpus == 0
         && spec.task.resources.reserve_memory == 0
         && spec.task.placement.constraints.is_empty()
         && spec.host_ports().next().is_none()
+        && has_free_addresses(core, spec)
 }
 
 fn is_working_image(image: &str) -> bool {

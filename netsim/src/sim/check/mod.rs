@@ -6,13 +6,16 @@
 //! and the first violation ends the run. The checkers that the lab also uses are in
 //! [`crate::invariants`].
 
+pub mod addresses;
 pub mod convergence;
 mod desired_state;
 mod disk;
+mod expected_table;
 pub mod lease;
 mod limits;
 mod membership;
 pub mod mesh;
+mod network;
 mod records;
 mod rollout;
 pub mod tasks;
@@ -20,6 +23,7 @@ pub mod tasks;
 use super::context::Context;
 use super::disk::Writes;
 use super::node::{Node, Nodes};
+use addresses::AddressChecker;
 use disk::DiskModel;
 use lease::LeaseChecker;
 use limits::IdChecker;
@@ -57,6 +61,10 @@ pub struct Checkers {
     pub budgets: BudgetChecker,
     /// Checks that no id is used twice.
     pub ids: IdChecker,
+    /// Checks the containers' addresses.
+    pub addresses: AddressChecker,
+    /// The change counter of each router when its table was last checked.
+    checked_tables: Vec<u64>,
     tasks: TaskChecker,
     progress: Vec<Progress>,
     /// The node that the periodic checks examine next.
@@ -75,6 +83,8 @@ impl Checkers {
             records: RecordChecker::new(nodes, tombstone_retention),
             budgets: BudgetChecker::default(),
             ids: IdChecker::new(nodes),
+            addresses: AddressChecker::default(),
+            checked_tables: vec![0; nodes],
             tasks: TaskChecker::new(nodes),
             progress: vec![Progress::default(); nodes],
             next_node: 0,
@@ -184,6 +194,7 @@ impl Checkers {
                 self.budgets.record_cancelled_replacement(nodes, n, task);
             }
         }
+        addresses::check_decisions(ctx, n, core, &new_records);
         self.tasks.check_decisions(ctx, nodes, n, &new_records, [term_before, self.lease.term(n)]);
     }
 
@@ -199,6 +210,21 @@ impl Checkers {
         limits::check_sizes(ctx, nodes, n);
         self.check_disk(ctx, nodes, n);
         self.budgets.prune_disruptions(nodes, ctx.now);
+        self.check_networks(ctx, nodes, n);
+    }
+
+    /// Checks the addresses of node `n` if it is the leader, and the tables that have changed.
+    fn check_networks(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
+        if let Some(core) = &nodes[n].core
+            && core.inspect().has_planned(nodes[n].clock.now(ctx.now).mono)
+        {
+            addresses::check_leader(ctx, n, core);
+        }
+        for (node, checked) in nodes.iter().zip(&mut self.checked_tables) {
+            if std::mem::replace(checked, node.router.change_count) != node.router.change_count {
+                network::check_isolation(ctx, node);
+            }
+        }
     }
 
     fn check_disk(&mut self, ctx: &mut Context, nodes: &mut Nodes, n: usize) {

@@ -14,7 +14,7 @@ pub struct BudgetChecker {
 }
 
 impl BudgetChecker {
-    /// Checks E1, U1, U2 and D2 just before node `n` stops the container `name`.
+    /// Checks E1, N2, U1, U2 and D2 just before node `n` stops the container `name`.
     pub fn check_stop(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, name: &str) {
         let now = ctx.now;
         let Some(container) = nodes[n].engine.containers.get(name) else { return };
@@ -52,6 +52,7 @@ impl BudgetChecker {
         // after the leader saw that.
         let has_replacement = core.inspect().store().tasks().any(is_replacement);
         check_deregistered(ctx, nodes, n, &task);
+        super::network::check_deregistered(ctx, nodes, n, container);
         if !replaced {
             return;
         }

@@ -62,6 +62,9 @@ fn plan(nodes: usize, seed: u64) -> Plan {
         client_interval_ms: 0,
         keep_nodes_down: false,
         tombstone_retention_s: None,
+        // Every table lists every node, so thousands of them do not fit into one process.
+        nodes_without_router: (0..nodes).collect(),
+        router_stall_permille: 0,
     };
     let (profile, description, invariant) = ("scale".to_owned(), String::new(), String::new());
     Plan {

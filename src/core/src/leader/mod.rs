@@ -94,6 +94,11 @@ impl Leader {
         self.state.as_ref().is_some_and(|state| state.voter_sync.is_caught_up())
     }
 
+    /// Returns true if a plan is due, or waits only for the end of the cooldown.
+    pub fn has_pending_plan(&self, now: MonoTime) -> bool {
+        self.state.as_ref().is_some_and(|state| state.planner.is_pending(now))
+    }
+
     /// Returns when [`Leader::step`] must next run.
     pub fn deadline(&self) -> Option<MonoTime> {
         let state = self.state.as_ref()?;

@@ -78,6 +78,11 @@ impl Planner {
         self.plan_at.is_some_and(|at| at <= now)
     }
 
+    /// Returns true if a plan is due, or waits only for the end of the cooldown.
+    pub fn is_pending(&self, now: MonoTime) -> bool {
+        self.is_due(now.max(self.cooldown_until))
+    }
+
     /// Schedules the term's first plan for `now`.
     pub fn schedule_first_plan(&mut self, now: MonoTime) {
         self.plan_at = Some(now);
@@ -149,7 +154,7 @@ impl Planner {
 
     /// Returns the changes that another plan would make now, unless a plan is already due.
     pub fn dry_run(&self, cluster: &ClusterState, now: Now) -> Vec<String> {
-        if self.is_due(now.mono.max(self.cooldown_until)) {
+        if self.is_pending(now.mono) {
             return Vec::new();
         }
         let nodes = node_infos(cluster);

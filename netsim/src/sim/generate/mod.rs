@@ -4,6 +4,8 @@
 //! The strings passed to `Rng::for_purpose`, including the profile names, seed the random streams.
 //! Changing one changes the plan of every seed.
 
+mod networks;
+
 use super::plan::*;
 use crate::rng::Rng;
 
@@ -88,6 +90,8 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
             .copied()
             .flatten()
             .filter(|_| profile != Profile::Rewind),
+        nodes_without_router: Vec::new(),
+        router_stall_permille: 0,
     };
     let mut plan = Plan {
         seed,
@@ -103,6 +107,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     add_operations(&mut plan, &mut rng);
     omit_some_update_configs(&mut plan);
     add_at_most_once_service(&mut plan);
+    networks::add_networks(&mut plan);
     let mut rng = Rng::for_purpose(seed, "faults");
     let enabled: Vec<bool> = match profile {
         Profile::Calm => vec![false; FAULT_KINDS],
@@ -223,6 +228,8 @@ fn random_service_params(rng: &mut Rng, port: u16) -> ServiceParams {
         excluded_node: if rng.permille(100) { Some(format!("n{}", rng.below(4))) } else { None },
         stop_after_disconnect_s: 0,
         omit_update_config: false,
+        networks: Vec::new(),
+        dns_round_robin: false,
     }
 }
 

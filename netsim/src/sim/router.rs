@@ -1,0 +1,195 @@
+//! Simulated router of the cluster network.
+//!
+//! The router is a separate process. It keeps its table while the agent restarts or is paused, and
+//! loses it when the machine reboots. Changes take effect in order, after a delay that is sometimes
+//! long.
+
+use super::clock::{MS, SECOND};
+use super::context::Context;
+use super::event::SimEvent;
+use super::net::Net;
+use super::node::Nodes;
+use super::plan::Plan;
+use crate::rng::Rng;
+use peer_core::io::{Event, NetworkEvent};
+use peer_model::ids::{NodeId, ObjectId, TaskId};
+use peer_model::network::{Ipv4Net, NetworkSupport, NodeNetwork};
+use peer_network::table::{Name, Target};
+use peer_network::{Change, NetworkTable, dns};
+use std::collections::{BTreeSet, VecDeque};
+use std::net::Ipv4Addr;
+
+/// The longest delay of an update without faults. Together with the DNS time to live, it is shorter
+/// than the timeout of a deregistration.
+const MAX_STALL_US: u64 = 1_500 * MS;
+/// The longest delay of an update during a fault. A deregistration times out before it ends.
+const MAX_STALL_DURING_FAULT_US: u64 = 8 * SECOND;
+/// The subnet of the simulated machines.
+const MACHINE_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 16);
+
+/// An update that the router has received but not applied yet.
+#[derive(Debug)]
+struct Update {
+    at: u64,
+    generation: u32,
+    version: u64,
+    changes: Vec<Change>,
+}
+
+/// An address that was removed from a name, but that clients may still have cached.
+#[derive(Debug)]
+struct CachedAnswer {
+    name: Name,
+    address: Ipv4Addr,
+    expires_at: u64,
+}
+
+/// One node's router. All times are true time in microseconds.
+#[derive(Debug)]
+pub struct Router {
+    node: usize,
+    /// False if the node does not take part in the cluster network. Its table then stays empty.
+    pub is_present: bool,
+    /// The active table.
+    pub table: NetworkTable,
+    /// Increases whenever `table` changes.
+    pub change_count: u64,
+    /// The generation of the agent that sent `table`.
+    table_generation: u32,
+    pending: VecDeque<Update>,
+    cached: Vec<CachedAnswer>,
+    /// The peers that were last reported as unreachable, and the generation that got the report.
+    reported: (u32, BTreeSet<NodeId>),
+    stall_permille: u32,
+    rng: Rng,
+}
+
+impl Router {
+    /// Creates the router of a node, with an empty table.
+    pub fn new(plan: &Plan, node: usize) -> Self {
+        Self {
+            node,
+            is_present: !plan.conditions.nodes_without_router.contains(&node),
+            table: NetworkTable::default(),
+            change_count: 0,
+            table_generation: 0,
+            pending: VecDeque::new(),
+            cached: Vec::new(),
+            reported: (0, BTreeSet::new()),
+            stall_permille: plan.conditions.router_stall_permille,
+            rng: Rng::for_purpose(plan.seed ^ (node as u64) << 32, "router"),
+        }
+    }
+
+    /// Returns what the agent with this node id reports about its router.
+    pub fn support(&self, id: NodeId) -> NetworkSupport {
+        if !self.is_present {
+            return NetworkSupport::Unavailable("the machine has no router".to_owned());
+        }
+        let mut public_key = [0; 32];
+        public_key[..16].copy_from_slice(&id.as_u128().to_be_bytes());
+        NetworkSupport::Available(NodeNetwork { public_key, accepts_ingress: true, routes: vec![MACHINE_SUBNET] })
+    }
+
+    /// Discards the table and all pending updates, as a reboot does.
+    pub fn reset(&mut self) {
+        self.table = NetworkTable::default();
+        self.change_count += 1;
+        self.pending.clear();
+        self.cached.clear();
+    }
+
+    /// Returns when the last pending update takes effect, or `None` if there is none.
+    pub fn busy_until(&self) -> Option<u64> {
+        self.pending.back().map(|update| update.at)
+    }
+
+    /// Schedules an update from this generation of the agent.
+    pub fn update(&mut self, ctx: &mut Context, generation: u32, version: u64, changes: Vec<Change>) {
+        let mut delay = 200 + self.rng.exponential(3 * MS);
+        if self.rng.permille(self.stall_permille) {
+            ctx.coverage.hit("a router was slow to apply an update");
+            let ends_during_fault = ctx.now + 2 * MAX_STALL_DURING_FAULT_US < ctx.disturbed_until;
+            delay = self.rng.below(if ends_during_fault { MAX_STALL_DURING_FAULT_US } else { MAX_STALL_US });
+        }
+        let at = (ctx.now + delay).max(self.busy_until().unwrap_or(0));
+        self.pending.push_back(Update { at, generation, version, changes });
+        ctx.schedule_at(at, SimEvent::RouterApply { node: self.node });
+    }
+
+    /// Applies the updates that are due. Each is reported once the DNS answers that it made obsolete
+    /// have expired.
+    pub fn apply(&mut self, ctx: &mut Context) {
+        self.cached.retain(|answer| answer.expires_at > ctx.now);
+        while self.pending.front().is_some_and(|update| update.at <= ctx.now) {
+            let Some(Update { generation, version, mut changes, .. }) = self.pending.pop_front() else { return };
+            if std::mem::replace(&mut self.table_generation, generation) != generation {
+                if !self.table.addresses.is_empty() {
+                    ctx.coverage.hit("a router's table outlived an agent restart");
+                }
+                let mut table = NetworkTable::default();
+                changes.into_iter().for_each(|change| drop(table.apply(change)));
+                changes = self.table.changes_to(&table);
+            }
+            changes.into_iter().for_each(|change| self.apply_change(change, ctx.now));
+            self.change_count += 1;
+            let at = self.cached.last().map_or(ctx.now, |answer| answer.expires_at);
+            self.report(ctx, at + 50, generation, NetworkEvent::Applied { version });
+        }
+    }
+
+    fn apply_change(&mut self, change: Change, now: u64) {
+        let Change::Name(name, Some(before)) = self.table.apply(change) else { return };
+        let expires_at = now + dns::TTL.as_micros() as u64;
+        let after = self.table.names.get(&name);
+        let removed = before.into_iter().filter(|address| after.is_none_or(|after| !after.contains(address)));
+        self.cached.extend(removed.map(|address| CachedAnswer { name: name.clone(), address, expires_at }));
+    }
+
+    /// Reports after a random delay that the connections to a task have ended.
+    pub fn await_drained(&mut self, ctx: &mut Context, generation: u32, task: TaskId) {
+        ctx.coverage.hit("a router drained a task");
+        let mean = if self.rng.permille(50) { SECOND } else { 10 * MS };
+        let at = ctx.now + self.rng.exponential(mean);
+        self.report(ctx, at, generation, NetworkEvent::Drained { task });
+    }
+
+    fn report(&self, ctx: &mut Context, at: u64, generation: u32, event: NetworkEvent) {
+        ctx.schedule_at(at, SimEvent::Report { node: self.node, generation, event: Box::new(Event::Network(event)) });
+    }
+
+    /// Describes a virtual IP, a name or a cached answer that leads to `address` on `network`.
+    pub fn route_to(&self, network: ObjectId, address: Ipv4Addr, now: u64) -> Option<String> {
+        let virtual_ip = self.table.addresses.iter().find(|(_, entry)| {
+            entry.network == network && matches!(&entry.target, Target::Virtual(all) if all.contains(&address))
+        });
+        let name = self.table.names.iter().find(|(name, all)| name.network == network && all.contains(&address));
+        let cached =
+            self.cached.iter().find(|c| (c.name.network, c.address) == (network, address) && c.expires_at > now);
+        virtual_ip
+            .map(|(prefix, _)| format!("the virtual IP {}", prefix.addr()))
+            .or_else(|| name.map(|(name, _)| format!("the name {}", name.text)))
+            .or_else(|| cached.map(|cached| format!("a cached answer for {}", cached.name.text)))
+    }
+}
+
+/// Probes the peers of node `n`'s router, and reports a changed result to its agent. A peer responds
+/// if no partition is in the way and its own router accepts packets from `n`.
+pub fn probe_peers(ctx: &mut Context, nodes: &mut Nodes, net: &Net, n: usize) {
+    let node = &nodes[n];
+    let responds = |o: usize| !net.is_cut_any(n, o) && nodes[o].router.table.peers.contains_key(&node.id);
+    let probed = node.router.table.peers.iter().filter(|(_, peer)| peer.router.is_some()).map(|(id, _)| *id);
+    let unreachable: BTreeSet<NodeId> = probed.filter(|id| !nodes.index_of(*id).is_some_and(responds)).collect();
+    let (generation, reported) = (node.generation, &node.router.reported);
+    // A new generation starts with no unreachable peers.
+    let is_known = if reported.0 == generation { reported.1 == unreachable } else { unreachable.is_empty() };
+    if is_known || node.core.is_none() {
+        return;
+    }
+    if !unreachable.is_empty() {
+        ctx.coverage.hit("a router reported an unreachable peer");
+    }
+    let router = &mut nodes[n].router;
+    router.reported = (generation, unreachable.clone());
+    router.report(ctx, ctx.now, generation, NetworkEvent::Unreachable(unreachable));
+}
