@@ -121,9 +121,9 @@ pub fn recreate_missing_network(ctx: &mut Context, cluster: &mut Cluster) {
     let store = inspector.store();
     let live = store.tasks().filter(|task| task.desired.is_live());
     let specs = live.filter_map(|task| inspector.parsed_spec(task.revision));
-    let mut names = specs.flat_map(|spec| &spec.task.container.networks).map(|reference| &reference.target);
+    let names = specs.flat_map(|spec| &spec.task.container.networks).map(|reference| &reference.target);
     let exists = |name: &String| store.objects(ObjectKind::Network).any(|network| network.name == *name);
-    let Some(name) = names.find(|name| !exists(name)) else { return };
+    let Some(name) = names.filter(|name| !exists(name)).min() else { return };
     let op = Op::CreateNetwork { network: name.clone(), spec: NetworkParams::default() };
     ctx.log(Some(leader), || format!("operator: {op:?}"));
     if let Some((request, _)) = build_request(cluster, leader, &op) {
