@@ -303,7 +303,7 @@ async fn wait_for_local_ip(ip: IpAddr) -> bool {
 }
 
 /// Returns whether `ip` is assigned to a local interface.
-pub(super) fn is_local_ip(ip: IpAddr) -> bool {
+fn is_local_ip(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 

@@ -1,8 +1,7 @@
 //! Selection of the data plane (kernel or userspace) for this node's published ports.
 
 use super::StartError;
-use super::bootstrap::is_local_ip;
-use super::options::{AgentConfig, EngineChoice, MeshChoice, MeshTransport};
+use super::options::{AgentConfig, EngineChoice, MeshChoice};
 use anyhow::Context;
 use peer_mesh::kernel::{self, KernelAccess, KernelDataPlane, RuleConfig};
 use peer_mesh::{DataPlane, MeshEventSender, TunnelOpener, UserspaceDataPlane};
@@ -13,12 +12,7 @@ use tokio_util::sync::CancellationToken;
 /// The data plane that this agent will start.
 pub enum DataPlaneSelection {
     /// nftables rules forward the connections.
-    Kernel {
-        /// The result of the check for kernel support.
-        support: KernelAccess,
-        /// Whether traffic between nodes may bypass the encrypted tunnels.
-        unencrypted: bool,
-    },
+    Kernel(KernelAccess),
     /// The agent proxies the connections. Holds the reason why the kernel is not used.
     Userspace(UserspaceReason),
 }
@@ -48,7 +42,7 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
     match kernel_support {
         Ok(support) => {
             tracing::info!("using the kernel data plane for published ports (nftables, table ip peer)");
-            Ok(DataPlaneSelection::Kernel { support, unencrypted: allows_unencrypted(config) })
+            Ok(DataPlaneSelection::Kernel(support))
         }
         Err(reason) if config.mesh == MeshChoice::Kernel => Err(StartError {
             reason: format!("--mesh kernel: {reason}"),
@@ -66,10 +60,6 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
     }
 }
 
-fn allows_unencrypted(config: &AgentConfig) -> bool {
-    config.mesh_transport != MeshTransport::Quic
-}
-
 async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<KernelAccess, UserspaceReason> {
     if config.engine == EngineChoice::Demo {
         return Err(UserspaceReason::DemoEngine);
@@ -80,49 +70,41 @@ async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<
         IpAddr::V6(ip) if ip.is_unspecified() => None,
         IpAddr::V6(_) => return Err(UserspaceReason::Ipv6Only),
     };
-    // Behind NAT, the advertised address is not assigned to a local interface.
-    let local_ip = match addr.ip() {
-        IpAddr::V4(ip) => Some(ip).filter(|_| is_local_ip(addr.ip())),
-        IpAddr::V6(_) => None,
+    let last_byte = match addr.ip() {
+        IpAddr::V4(ip) => ip.octets()[3],
+        IpAddr::V6(ip) => ip.octets()[15],
     };
-    let rule_config = RuleConfig { publish_on, node_ip: local_ip, allow_plaintext: allows_unencrypted(config) };
-    Ok(kernel::acquire(rule_config).await?)
+    Ok(kernel::acquire(RuleConfig { publish_on, round_robin_offset: last_byte.into() }).await?)
 }
 
 impl DataPlaneSelection {
     /// Returns whether the kernel forwards traffic from the ingress network to local replicas.
     pub fn accepts_ingress(&self) -> bool {
-        matches!(self, DataPlaneSelection::Kernel { .. })
+        matches!(self, DataPlaneSelection::Kernel(_))
     }
 
     /// Returns a short description for status output.
     pub fn describe(&self) -> String {
         match self {
-            DataPlaneSelection::Kernel { unencrypted: true, .. } => "in the kernel".to_owned(),
-            DataPlaneSelection::Kernel { unencrypted: false, .. } => {
-                "in the kernel, except for traffic between nodes".to_owned()
-            }
+            DataPlaneSelection::Kernel(_) => "in the kernel".to_owned(),
             DataPlaneSelection::Userspace(reason) => format!("in userspace ({reason})"),
         }
     }
 
-    /// Starts the data plane. `plain_tcp_addr` enables unencrypted TCP between agents.
+    /// Starts the data plane.
     pub async fn start(
         self,
         publish_on: IpAddr,
-        plain_tcp_addr: Option<SocketAddr>,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
     ) -> anyhow::Result<Arc<dyn DataPlane>> {
         Ok(match self {
-            DataPlaneSelection::Kernel { support, .. } => {
-                let plane = KernelDataPlane::start(support, publish_on, plain_tcp_addr, tunnels, events, stop).await;
+            DataPlaneSelection::Kernel(support) => {
+                let plane = KernelDataPlane::start(support, publish_on, tunnels, events, stop).await;
                 Arc::new(plane.context("cannot start the kernel data plane")?)
             }
-            DataPlaneSelection::Userspace(_) => {
-                Arc::new(UserspaceDataPlane::start(publish_on, plain_tcp_addr, tunnels, events, stop))
-            }
+            DataPlaneSelection::Userspace(_) => Arc::new(UserspaceDataPlane::start(publish_on, tunnels, events, stop)),
         })
     }
 }

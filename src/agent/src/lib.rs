@@ -21,7 +21,7 @@ mod run;
 mod tests;
 pub mod trace;
 
-pub use options::{AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, MeshTransport, StartOptions};
+pub use options::{AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, StartOptions};
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use run::run;
 
@@ -227,8 +227,7 @@ impl Agent {
             let (mesh_sink, mesh_events) = mpsc::channel(MAX_EVENTS);
             let tunnels = Arc::new(NetTunnels(net.clone()));
             let data_plane_description = data_plane.describe();
-            let plain_tcp_addr = (config.mesh_transport == MeshTransport::Tcp).then(|| net.local_addr()).transpose()?;
-            let mesh = data_plane.start(config.publish_on, plain_tcp_addr, tunnels, mesh_sink, stop.clone()).await?;
+            let mesh = data_plane.start(config.publish_on, tunnels, mesh_sink, stop.clone()).await?;
 
             let (counters, events) = (Arc::new(NoticeCounters::default()), EventLog::default());
             let metrics = Arc::new(MetricsRecorder::default());

@@ -49,8 +49,6 @@ pub struct AgentConfig {
     pub publish_on: IpAddr,
     /// The data plane of the routing mesh.
     pub mesh: MeshChoice,
-    /// How mesh traffic travels between nodes.
-    pub mesh_transport: MeshTransport,
     /// Where to serve the dashboard.
     pub dashboard: DashboardChoice,
     /// The TCP address of the API, if enabled. Clients need a certificate.
@@ -81,18 +79,6 @@ pub enum MeshChoice {
     Kernel,
     /// Use the agent's userspace proxy.
     Userspace,
-}
-
-/// The transport for mesh traffic between nodes (`--mesh-transport`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum MeshTransport {
-    /// Unencrypted if both nodes use the kernel data plane, otherwise QUIC tunnels.
-    #[default]
-    Auto,
-    /// Always use QUIC tunnels.
-    Quic,
-    /// Unencrypted between all nodes that select this. The userspace proxy then uses plain TCP.
-    Tcp,
 }
 
 /// Where the dashboard is served (`--dashboard`).
@@ -158,8 +144,6 @@ pub struct StartOptions {
     pub publish_on: Option<IpAddr>,
     /// The data plane of the routing mesh.
     pub mesh: Option<MeshChoice>,
-    /// How mesh traffic travels between nodes.
-    pub mesh_transport: Option<MeshTransport>,
     /// The TCP address of the API. `Some(None)` disables it.
     pub api: Option<Option<SocketAddr>>,
 }
@@ -179,7 +163,6 @@ struct Settings {
     #[serde(default)]
     standby: bool,
     mesh: Option<MeshChoice>,
-    mesh_transport: Option<MeshTransport>,
     publish_on: Option<IpAddr>,
     #[serde(default)]
     api: Option<SocketAddr>,
@@ -225,10 +208,6 @@ impl StartOptions {
                 .or(saved.as_ref().and_then(|settings| settings.publish_on))
                 .unwrap_or(ALL_INTERFACES),
             mesh: self.mesh.or(saved.as_ref().and_then(|settings| settings.mesh)).unwrap_or_default(),
-            mesh_transport: self
-                .mesh_transport
-                .or(saved.as_ref().and_then(|settings| settings.mesh_transport))
-                .unwrap_or_default(),
             dashboard: self
                 .dashboard
                 .or(saved.as_ref().and_then(|settings| settings.dashboard))
@@ -251,7 +230,6 @@ impl StartOptions {
             dashboard: Some(config.dashboard),
             standby: config.standby,
             mesh: Some(config.mesh),
-            mesh_transport: Some(config.mesh_transport),
             publish_on: Some(config.publish_on),
             api: config.api,
         };
@@ -315,7 +293,6 @@ pub(super) mod tests {
             dashboard: None,
             publish_on: None,
             mesh: None,
-            mesh_transport: None,
             api: None,
         }
     }

@@ -24,7 +24,6 @@ fn config(dir: &Path) -> AgentConfig {
         availability: None,
         publish_on: LOCALHOST,
         mesh: MeshChoice::Userspace,
-        mesh_transport: MeshTransport::Auto,
         dashboard: DashboardChoice::None,
         api: None,
         timing: peer_core::io::Timing::default(),

@@ -12,7 +12,7 @@ pub mod image;
 mod self_bundle;
 
 use anyhow::{Context, bail};
-use peer_agent::{Agent, AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, MeshTransport};
+use peer_agent::{Agent, AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice};
 use peer_core::io::Timing;
 use peer_engine::{AnyEngine, DemoEngine};
 use std::collections::BTreeMap;
@@ -162,7 +162,6 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
         availability: None,
         publish_on: ip,
         mesh: MeshChoice::Userspace,
-        mesh_transport: MeshTransport::Auto,
         dashboard: DashboardChoice::None,
         api: None,
         timing: Timing::default(),

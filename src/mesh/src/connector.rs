@@ -1,32 +1,24 @@
 //! Connector that opens streams to replicas.
 //!
 //! A local replica is reached directly. A remote replica is reached through a tunnel to its node.
-//! The tunnel uses the agents' QUIC connection, or plaintext TCP if both nodes enable that.
+//! The tunnel uses the agents' QUIC connection.
 
 use super::copy::{configure_socket, reset_on_close};
 use super::tunnel::{self, CONNECT_TIMEOUT, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};
 use peer_routing::{Backend, BackendAddress};
 use quinn::{RecvStream, SendStream};
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{Instant, timeout};
-
-/// Time limit for the response on a plaintext tunnel. The other node may need up to
-/// [`CONNECT_TIMEOUT`] to reach the replica.
-const PLAINTEXT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time before plaintext is tried again on a node that did not accept it.
-const PLAINTEXT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+use tokio::time::timeout;
 
 /// An established byte stream to a replica.
 pub enum ReplicaStream {
-    /// A TCP connection to a local replica, or a plaintext tunnel to another node.
+    /// A TCP connection to a local replica.
     Tcp(TcpStream),
     /// A QUIC tunnel to another node.
     Quic(Join<RecvStream, SendStream>),
@@ -35,47 +27,12 @@ pub enum ReplicaStream {
 /// Opens streams to local and remote replicas.
 pub struct Connector {
     tunnels: Arc<dyn TunnelOpener>,
-    /// The nodes that did not accept a plaintext tunnel, with the time of the attempt. `None` if
-    /// plaintext is disabled on this node.
-    plaintext_failures: Option<Mutex<BTreeMap<SocketAddr, Instant>>>,
 }
 
 impl Connector {
-    /// Creates a connector. With `allow_plaintext`, it tries plaintext TCP before QUIC.
-    pub fn new(tunnels: Arc<dyn TunnelOpener>, allow_plaintext: bool) -> Self {
-        Self { tunnels, plaintext_failures: allow_plaintext.then(Mutex::default) }
-    }
-
-    /// Tries a plaintext tunnel. Returns `None` if the caller must use QUIC: plaintext is disabled
-    /// on either node, or another program listens on the agent's TCP port.
-    async fn try_plaintext(
-        &self,
-        agent: SocketAddr,
-        kind: TunnelKind,
-        backend: &Backend,
-    ) -> Option<io::Result<ReplicaStream>> {
-        let failures =
-            || self.plaintext_failures.as_ref().map(|failures| failures.lock().unwrap_or_else(PoisonError::into_inner));
-        if failures()?.get(&agent).is_some_and(|since| since.elapsed() < PLAINTEXT_RETRY_INTERVAL) {
-            return None;
-        }
-        if let Ok(Ok(stream)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(agent)).await {
-            configure_socket(&stream);
-            let mut replica = ReplicaStream::Tcp(stream);
-            let handshake = tunnel::handshake(&mut replica, kind, backend.task, backend.target);
-            match timeout(PLAINTEXT_TIMEOUT, handshake).await {
-                Ok(Ok(())) => return Some(Ok(replica)),
-                // These errors come from a valid agent response, so QUIC would give the same
-                // result.
-                Ok(Err(error)) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::Other) => {
-                    return Some(Err(error));
-                }
-                _ => {}
-            }
-        }
-        failures()?.insert(agent, Instant::now());
-        tracing::debug!(%agent, "node does not accept plaintext tunnels; using QUIC");
-        None
+    /// Creates a connector that reaches other nodes through `tunnels`.
+    pub fn new(tunnels: Arc<dyn TunnelOpener>) -> Self {
+        Self { tunnels }
     }
 
     /// Connects to `backend`. `kind` is the tunnel type for a remote replica. `has_data` means that
@@ -100,9 +57,6 @@ impl Connector {
             BackendAddress::Remote { agent, .. } => agent,
         };
         let open = async {
-            if let Some(result) = self.try_plaintext(agent, kind, backend).await {
-                return result;
-            }
             let (send, recv) = self.tunnels.open(backend.node, agent).await?;
             let mut replica = ReplicaStream::Quic(tokio::io::join(recv, send));
             tunnel::handshake(&mut replica, kind, backend.task, backend.target).await?;

@@ -62,7 +62,7 @@ mod tests {
         let address = if local {
             BackendAddress::Local(localhost)
         } else {
-            BackendAddress::Remote { agent: SocketAddr::new(localhost, 1), node_port: None }
+            BackendAddress::Remote { agent: SocketAddr::new(localhost, 1), ingress_ip: None }
         };
         Backend { task: TaskId::from_u128(task), node: NodeId::from_u128(1), target: 80, address }
     }

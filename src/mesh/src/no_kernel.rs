@@ -4,7 +4,7 @@ use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_model::ids::{NodeId, TaskId};
 use peer_routing::RouteTable;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -12,10 +12,8 @@ use tokio_util::sync::CancellationToken;
 pub struct RuleConfig {
     /// The address on which ports are published, or `None` for all addresses.
     pub publish_on: Option<Ipv4Addr>,
-    /// The source address for traffic to other nodes.
-    pub node_ip: Option<Ipv4Addr>,
-    /// Whether traffic between nodes may bypass the encrypted tunnels.
-    pub allow_plaintext: bool,
+    /// The replica at which this node starts each round robin.
+    pub round_robin_offset: usize,
 }
 
 /// Exclusive access to the kernel data plane. Cannot be constructed on this platform.
@@ -45,7 +43,6 @@ impl KernelDataPlane {
     pub async fn start(
         access: KernelAccess,
         _: IpAddr,
-        _: Option<SocketAddr>,
         _: Arc<dyn TunnelOpener>,
         _: MeshEventSender,
         _: CancellationToken,

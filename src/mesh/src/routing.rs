@@ -196,7 +196,6 @@ impl RoutingState {
     /// Completes when the node of a remote `backend` is considered down. Never completes for a
     /// local backend.
     pub async fn wait_for_node_down(&self, backend: &Backend) {
-        let BackendAddress::Remote { agent, .. } = backend.address else { return std::future::pending().await };
         loop {
             // Subscribe before reading the table, so that no update is missed.
             let table_changed = self.next_table_change();
@@ -330,11 +329,6 @@ impl RoutingState {
     pub fn open_ports(&self) -> BTreeSet<Port> {
         let inner = self.lock();
         inner.table.ports.keys().filter(|port| !inner.blocked.contains_key(port)).copied().collect()
-    }
-
-    /// Returns true if another member has the address `ip`.
-    pub fn is_member(&self, ip: IpAddr) -> bool {
-        false
     }
 
     /// Returns the current ports, replicas and counters.

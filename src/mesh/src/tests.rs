@@ -1,7 +1,6 @@
 //! Tests of the userspace data plane over loopback, including tunnel requests from a malicious
 //! member.
 
-use super::connector::Connector;
 use super::copy::{IDLE_TIMEOUT, copy_with_timeout};
 use super::routing::RoutingState;
 use super::tunnel::TunnelKind;
@@ -48,13 +47,9 @@ impl Mesh {
     }
 
     fn start_on(bind: IpAddr) -> Self {
-        Self::start_with(bind, None)
-    }
-
-    fn start_with(bind: IpAddr, plaintext_addr: Option<SocketAddr>) -> Self {
         let (event_sender, events) = mpsc::channel(16);
         let stop = CancellationToken::new();
-        let plane = UserspaceDataPlane::start(bind, plaintext_addr, Arc::new(NoTunnels), event_sender, stop.clone());
+        let plane = UserspaceDataPlane::start(bind, Arc::new(NoTunnels), event_sender, stop.clone());
         Self { plane, events, _stop: stop.drop_guard() }
     }
 
@@ -361,61 +356,6 @@ async fn refused_datagram_is_retried_on_another_replica() {
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     assert_eq!(udp_round_trip(&udp_client("127.0.0.1", port).await, "hello").await, "b:hello");
     assert_eq!(mesh.plane.view().ports[0].totals.retries, 1);
-}
-
-/// Both nodes use `--mesh-transport tcp`, and QUIC tunnels are unavailable.
-#[tokio::test]
-async fn plaintext_tunnel_accepts_members_and_rejects_others() {
-    let (tcp, udp) = (replica("far").await, udp_replica("far").await);
-    let agent = SocketAddr::new(LOCALHOST, free_port().await);
-    let (mut ingress, mut backend_node) =
-        (Mesh::start_with(LOCALHOST, Some((LOCALHOST, 0).into())), Mesh::start_with(LOCALHOST, Some(agent)));
-    let ports = [free_port().await, free_port().await];
-    let remote = |port: u16, protocol, target: u16| {
-        let address = BackendAddress::Remote { agent, node_port: None };
-        let backend = Backend { task: TaskId::from_u128(target.into()), node: NodeId::from_u128(2), target, address };
-        ((protocol, port), Arc::from([backend]))
-    };
-    let ingress_ports = [remote(ports[0], Protocol::Tcp, tcp), remote(ports[1], Protocol::Udp, udp)];
-    ingress.plane.apply(1, Arc::new(RouteTable { ports: ingress_ports.into(), ..RouteTable::default() }));
-    assert_eq!(ingress.event().await, MeshEvent::Applied { version: 1 });
-    let local = |protocol, target: u16| {
-        ((TaskId::from_u128(target.into()), (protocol, target)), SocketAddr::new(LOCALHOST, target))
-    };
-    let mut table = RouteTable {
-        local_targets: [local(Protocol::Tcp, tcp), local(Protocol::Udp, udp)].into(),
-        ..RouteTable::default()
-    };
-    backend_node.plane.apply(1, Arc::new(table.clone()));
-    assert_eq!(backend_node.event().await, MeshEvent::Applied { version: 1 });
-    // The sender is not yet a member in the remote node's table.
-    let mut non_member = TcpStream::connect(agent).await.unwrap();
-    let header = tunnel::encode_header(TunnelKind::Connection, TaskId::from_u128(tcp.into()), tcp);
-    let _ = non_member.write_all(&header).await;
-    assert!(within("a reset", non_member.read_u8()).await.is_err());
-    table.members = Arc::new(BTreeMap::from([(LOCALHOST, true)]));
-    backend_node.plane.apply(2, Arc::new(table));
-    assert_eq!(backend_node.event().await, MeshEvent::Applied { version: 2 });
-    assert_eq!(round_trip(ports[0], "hello").await, "far:hello");
-    let client = udp_client("127.0.0.1", ports[1]).await;
-    for payload in ["hello", "", "again"] {
-        assert_eq!(udp_round_trip(&client, payload).await, format!("far:{payload}"));
-    }
-}
-
-/// Another program listens on the TCP port with the agent's port number.
-#[tokio::test]
-async fn connector_falls_back_to_quic_when_tcp_port_is_not_an_agent() {
-    let address =
-        BackendAddress::Remote { agent: SocketAddr::new(LOCALHOST, replica("other program").await), node_port: None };
-    let backend = Backend { task: TaskId::from_u128(1), node: NodeId::from_u128(2), target: 80, address };
-    let connector = Connector::new(Arc::new(NoTunnels), true);
-    let result = within("the connection attempt", connector.connect(&backend, TunnelKind::Connection, true)).await;
-    assert_eq!(
-        result.err().map(|error| error.kind()),
-        Some(io::ErrorKind::Unsupported),
-        "the connector must fall back to QUIC"
-    );
 }
 
 /// Sends a tunnel `header` without its first byte, closes the stream, and returns the server's

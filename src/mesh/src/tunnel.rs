@@ -50,7 +50,7 @@ const STATUS_CONNECTED: u8 = 0;
 const STATUS_NOT_FOUND: u8 = 1;
 const STATUS_REFUSED: u8 = 2;
 
-/// Time limit for a TCP connect to a replica or to another node.
+/// Time limit for a TCP connect to a replica.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for setting up a tunnel. Includes connecting to the other node if necessary.
 pub const TUNNEL_TIMEOUT: Duration = Duration::from_secs(3);

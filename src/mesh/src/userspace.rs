@@ -24,7 +24,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
@@ -66,12 +66,8 @@ pub struct UserspaceDataPlane {
 impl UserspaceDataPlane {
     /// Starts the data plane. It binds the published ports on `bind` and runs until `stop` is
     /// cancelled.
-    ///
-    /// If `plaintext_addr` is set, this node accepts unencrypted TCP tunnels on that address. It
-    /// also uses them to reach other nodes that accept them.
     pub fn start(
         bind: IpAddr,
-        plaintext_addr: Option<SocketAddr>,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
@@ -82,7 +78,7 @@ impl UserspaceDataPlane {
         let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let context = Arc::new(ProxyContext {
             routing: routing.clone(),
-            connector: Connector::new(tunnels, plaintext_addr.is_some()),
+            connector: Connector::new(tunnels),
             pool: Pool::start(routing.clone(), stop.clone()),
             request_permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
             buffered_body_permits: Arc::new(Semaphore::new(http::MAX_BUFFERED_BODIES)),
@@ -102,19 +98,6 @@ impl UserspaceDataPlane {
         };
         tokio::spawn(listeners.run(table_queue));
         tokio::spawn(watch_drains(routing.clone(), drain_queue, events, stop.clone()));
-        if let Some(addr) = plaintext_addr {
-            match listen(addr) {
-                Ok(listener) => drop(tokio::spawn(accept_plaintext_tunnels(
-                    listener,
-                    routing.clone(),
-                    connection_permits.clone(),
-                    stop.clone(),
-                ))),
-                Err(error) => {
-                    tracing::warn!(%addr, %error, "cannot listen for plaintext TCP tunnels; other nodes will use QUIC tunnels")
-                }
-            }
-        }
         Self { routing, http_clients, closing, tables, drains, connection_permits, stop }
     }
 
@@ -177,43 +160,6 @@ impl UserspaceDataPlane {
     /// Returns the routing state. The kernel data plane reads the bound ports from it.
     pub(super) fn routing(&self) -> &Arc<RoutingState> {
         &self.routing
-    }
-}
-
-/// Accepts plaintext TCP tunnels from other nodes. They use the same protocol as QUIC tunnels. As
-/// in the kernel data plane, a member is authenticated only by its source address.
-async fn accept_plaintext_tunnels(
-    listener: TcpListener,
-    routing: Arc<RoutingState>,
-    connection_permits: Arc<Semaphore>,
-    stop: CancellationToken,
-) {
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
-        let Ok((mut stream, from)) = accepted else {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
-        let permit = connection_permits.clone().try_acquire_owned().ok().filter(|_| routing.is_member(from.ip()));
-        let Some(permit) = permit else {
-            reset_on_close(&stream);
-            continue;
-        };
-        let (routing, stop) = (routing.clone(), stop.clone());
-        tokio::spawn(async move {
-            let Ok(Ok(byte)) = timeout(tunnel::TUNNEL_TIMEOUT, stream.read_u8()).await else { return };
-            let Some(kind) = TunnelKind::from_byte(byte) else { return reset_on_close(&stream) };
-            let (recv, send) = stream.into_split();
-            if let Err(send) = tunnel::serve(routing, stop, kind, send, recv).await {
-                reset_on_close(send.as_ref());
-                // Dropping the write half would send a FIN before the reset.
-                send.forget();
-            }
-            drop(permit);
-        });
     }
 }
 

@@ -10,6 +10,7 @@
 //! This crate does not open sockets, apply tables or track which nodes have applied them.
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
 use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
@@ -44,6 +45,17 @@ pub struct RouteTable {
     pub ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
     /// The other members that are considered down.
     pub down_nodes: Arc<BTreeSet<NodeId>>,
+    /// The cluster networks on this node that need rules of their own.
+    pub subnets: Subnets,
+}
+
+/// The subnets of the cluster network that the kernel data plane treats specially.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Subnets {
+    /// The ingress network, if this node is connected to it.
+    pub ingress: Option<Ipv4Net>,
+    /// The internal networks. Their containers can reply only to addresses in the same subnet.
+    pub internal: BTreeSet<Ipv4Net>,
 }
 
 /// A report from the data plane of the routing mesh.
@@ -269,6 +281,11 @@ impl Router {
             self.table = Arc::new(table);
         }
         changed
+    }
+
+    /// Sets [`RouteTable::subnets`]. Returns true if the table changed.
+    pub fn set_subnets(&mut self, subnets: Subnets) -> bool {
+        self.table.subnets != subnets && self.replace_table(RouteTable { subnets, ..RouteTable::clone(&self.table) })
     }
 
     /// Sets [`RouteTable::down_nodes`]. Returns true if the table changed.

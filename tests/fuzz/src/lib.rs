@@ -6,7 +6,7 @@ extern crate libfuzzer_sys;
 use peer_core::Core;
 use peer_core::io::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
 use peer_model::ids::{ClusterId, NodeId};
-use peer_model::limits::NODE_PORT_RANGE;
+use peer_model::network::{NetworkSupport, NodeNetwork};
 use peer_model::node::Availability;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::{MemberEntry, MemberState};
@@ -52,7 +52,11 @@ pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
         addr: addr(number),
         agent_version: "0".to_owned(),
         timing: Timing::default(),
-        node_ports_enabled: true,
+        network: NetworkSupport::Available(NodeNetwork {
+            public_key: [number as u8; 32],
+            accepts_ingress: true,
+            routes: Vec::new(),
+        }),
         durable: disk,
         alloc_record: Arc::new,
         first_boot: first,
@@ -78,6 +82,7 @@ impl Node {
             join_secret: "secret".to_owned(),
             availability: Availability::Active,
             labels: BTreeMap::new(),
+            network_settings: Default::default(),
         };
         // The disk is empty, so it cannot be malformed.
         Self::start(boot(number, Disk::new(), Some(first))).expect("the first boot must succeed")
@@ -151,14 +156,15 @@ impl Node {
 /// Panics if `table` has a route that a malicious member could abuse.
 ///
 /// The node has no engine and so no containers. Therefore no route may have a local destination. A
-/// remote backend may be reached only through its agent or through a port in the node port range.
+/// remote backend may be reached only through its agent or through the ingress network.
 pub fn check_routes(table: &RouteTable) {
-    assert!(table.local_targets.is_empty() && table.node_ports.is_empty(), "{table:?}");
+    assert!(table.local_targets.is_empty() && table.ingress_targets.is_empty(), "{table:?}");
     for backend in table.ports.values().flat_map(|backends| backends.iter()) {
-        let BackendAddress::Remote { node_port, .. } = backend.address else {
+        let BackendAddress::Remote { ingress_ip, .. } = backend.address else {
             panic!("unexpected local backend: {backend:?}")
         };
-        assert!(node_port.is_none_or(|port| NODE_PORT_RANGE.contains(&port)), "{backend:?}");
+        let is_on_ingress = |ip| table.subnets.ingress.is_some_and(|subnet| subnet.contains(&ip));
+        assert!(ingress_ip.is_none_or(is_on_ingress), "{backend:?}");
     }
 }
 

@@ -10,9 +10,7 @@ pub use errors::to_cli_error;
 
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
-use peer_agent::{
-    DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget, MeshChoice, MeshTransport, StartOptions,
-};
+use peer_agent::{DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget, MeshChoice, StartOptions};
 use peer_cli::{
     AddressPoolArgs, CliError, Switch, default_agent_socket, default_data_dir, parse_pair, parse_socket_path,
 };
@@ -72,11 +70,6 @@ pub struct StartArgs {
     /// (kernel if available) [default: auto]
     #[arg(long, value_name = "auto|kernel|userspace")]
     mesh: Option<String>,
-    /// Transport for mesh traffic between nodes: auto (unencrypted if both nodes use the kernel
-    /// data plane), quic (always encrypted), or tcp (unencrypted if both nodes select tcp)
-    /// [default: auto]
-    #[arg(long, value_name = "auto|quic|tcp")]
-    mesh_transport: Option<String>,
     /// Directory for the node's identity and its copy of the cluster state [default: /var/lib/peer,
     /// or ~/.local/share/peer]
     #[arg(long, value_name = "DIR")]
@@ -252,7 +245,6 @@ impl StartArgs {
             dashboard: self.dashboard.as_deref().map(parse_dashboard).transpose()?,
             publish_on: self.publish_addr.as_deref().map(|text| parse_ip("--publish-addr", text)).transpose()?,
             mesh: self.mesh.as_deref().map(parse_mesh).transpose()?,
-            mesh_transport: self.mesh_transport.as_deref().map(parse_mesh_transport).transpose()?,
             api: self.api.as_deref().map(parse_api).transpose()?,
             data_dir,
         })
@@ -403,15 +395,6 @@ fn parse_mesh(text: &str) -> Result<MeshChoice, CliError> {
         "kernel" => Ok(MeshChoice::Kernel),
         "userspace" => Ok(MeshChoice::Userspace),
         _ => Err(invalid_value("--mesh", text, "expected auto, kernel or userspace")),
-    }
-}
-
-fn parse_mesh_transport(text: &str) -> Result<MeshTransport, CliError> {
-    match text {
-        "auto" => Ok(MeshTransport::Auto),
-        "quic" => Ok(MeshTransport::Quic),
-        "tcp" => Ok(MeshTransport::Tcp),
-        _ => Err(invalid_value("--mesh-transport", text, "expected auto, quic or tcp")),
     }
 }
 

@@ -45,7 +45,7 @@ fn all_flags_are_optional() {
 fn flags_are_parsed_into_options() {
     let line = "--join 10.0.0.1:7400 --token TOKEN --advertise-addr 10.0.0.2 --listen-addr 10.0.0.2:7401 \
          --data-dir /tmp/p --engine demo --socket /tmp/p.sock --hostname n2 --label zone=east --label ssd \
-         --availability drain --publish-addr 127.0.0.1 --mesh kernel --mesh-transport quic";
+         --availability drain --publish-addr 127.0.0.1 --mesh kernel";
     let options = options(line).unwrap();
     assert_eq!(options.publish_on, Some(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     let join = options.join.unwrap();
@@ -58,7 +58,7 @@ fn flags_are_parsed_into_options() {
         [("ssd".into(), "".into()), ("zone".into(), "east".into())]
     );
     assert_eq!(options.availability, Some(Availability::Drain));
-    assert_eq!((options.mesh, options.mesh_transport), (Some(MeshChoice::Kernel), Some(MeshTransport::Quic)));
+    assert_eq!(options.mesh, Some(MeshChoice::Kernel));
     assert_eq!(parse_advertise_addr("::1").unwrap(), ("::1".parse().unwrap(), None));
     assert_eq!(parse_address("--listen-addr", "::1", 7373).unwrap(), "[::1]:7373".parse().unwrap());
     assert_eq!(parse_address("--listen-addr", ":7400", 7373).unwrap(), "0.0.0.0:7400".parse().unwrap());
@@ -94,7 +94,6 @@ fn invalid_value_error_names_flag() {
         ("--default-addr-pool-mask-length 31", "--default-addr-pool-mask-length"),
         ("--publish-addr lo", "--publish-addr"),
         ("--mesh ipvs", "--mesh"),
-        ("--mesh-transport udp", "--mesh-transport"),
         ("--socket tcp://x", "--socket"),
         ("--join http://x --token TOKEN", "--join"),
         ("--join host:99999 --token TOKEN", "--join"),

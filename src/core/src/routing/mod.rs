@@ -19,9 +19,9 @@ use peer_model::node::Liveness;
 use peer_model::service::Service;
 use peer_model::spec::{PortOptions, PublishedPort};
 use peer_model::task::Task;
-use peer_network::NetworkTable;
 use peer_network::table::Target;
-use peer_routing::{Endpoint, Port, PortConflicts, Router, ServicePorts};
+use peer_network::{Change, NetworkTable};
+use peer_routing::{Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
 use peer_store::Store;
 use peer_worker::Worker;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,6 +66,8 @@ pub struct Routes {
     addresses: BTreeMap<TaskId, IpAddr>,
     /// True if `addresses` has changed since the table was computed.
     addresses_changed: bool,
+    /// True if the route table has a change that is not published yet.
+    has_unpublished_change: bool,
     /// The port conflicts that have already been logged.
     port_conflicts: PortConflicts,
 }
@@ -92,6 +94,7 @@ impl Routes {
             members_dirty: true,
             addresses: BTreeMap::new(),
             addresses_changed: false,
+            has_unpublished_change: false,
             port_conflicts: BTreeMap::new(),
         }
     }
@@ -269,6 +272,12 @@ impl Routes {
                 self.dirty.extend(cluster.store.tasks_on(node).map(|task| task.service));
             }
         }
+        if changes.iter().any(|change| matches!(change, Change::Ingress(_) | Change::Network(..))) {
+            let internal = table.networks.values().filter(|subnet| subnet.internal).map(|subnet| subnet.prefix);
+            let subnets =
+                Subnets { ingress: table.ingress.map(|ingress| ingress.subnet), internal: internal.collect() };
+            self.has_unpublished_change |= self.router.set_subnets(subnets);
+        }
         if !changes.is_empty() {
             self.version += 1;
             self.network_progress.sent = self.version;
@@ -279,10 +288,10 @@ impl Routes {
     fn publish_route_table(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) {
         // The data plane needs the down nodes only if a port is published.
         let needs_members = |routes: &Routes| routes.members_dirty && !routes.router.table().ports.is_empty();
-        if self.dirty.is_empty() && !needs_members(self) && !self.addresses_changed {
+        let mut changed = std::mem::take(&mut self.has_unpublished_change);
+        if !changed && self.dirty.is_empty() && !needs_members(self) && !self.addresses_changed {
             return;
         }
-        let mut changed = false;
         for id in std::mem::take(&mut self.dirty) {
             let service = cluster.store.service(id).filter(|s| s.ports.iter().any(peer_routing::is_routed));
             let tasks = service.map(|_| self.tasks_of(id)).unwrap_or_default();

@@ -2,6 +2,7 @@
 //!
 //! It reads back the parts of the table that `rules` renders, and skips all other objects.
 
+use super::rules::{INGRESS_PORTS, Target};
 use peer_model::spec::Protocol;
 use peer_routing::Port;
 use serde::Deserialize;
@@ -14,8 +15,8 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 pub struct Listing {
     /// The DNAT targets of each published port.
     pub ports: BTreeMap<Port, BTreeSet<SocketAddrV4>>,
-    /// The node ports.
-    pub node_ports: BTreeSet<Port>,
+    /// The ingress addresses and ports that lead to local replicas.
+    pub ingress_ports: BTreeSet<Target>,
 }
 
 impl Listing {
@@ -25,11 +26,12 @@ impl Listing {
         let mut listing = Self::default();
         for object in output.nftables.into_iter().filter_map(Entry::known) {
             match object {
-                Object::Map { name, elem } if name == "deliveries" => {
-                    let keys = elem.into_iter().map(|(key, _)| key.concat);
-                    listing.node_ports.extend(keys.filter_map(|(name, number)| Some((protocol(&name)?, number))));
+                Object::Set { name, elem } if name == INGRESS_PORTS => {
+                    let target =
+                        |(ip, name, port): (_, String, _)| Some((protocol(&name)?, SocketAddrV4::new(ip, port)));
+                    listing.ingress_ports.extend(elem.into_iter().filter_map(|key| target(key.concat)));
                 }
-                Object::Map { .. } => {}
+                Object::Set { .. } => {}
                 Object::Rule { chain, expr } => {
                     let Some(port) = port_of_chain(&chain) else { continue };
                     let Some(dnat) = expr.into_iter().find_map(Entry::known) else { continue };
@@ -78,11 +80,11 @@ impl<T> Entry<T> {
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Object {
-    /// A map whose keys are a protocol name and a port. `nft` omits `elem` if the map is empty.
-    Map {
+    /// A set of addresses, protocol names and ports. `nft` omits `elem` if the set is empty.
+    Set {
         name: String,
         #[serde(default)]
-        elem: Vec<(WithPort<String>, IgnoredAny)>,
+        elem: Vec<Concatenation<(Ipv4Addr, String, u16)>>,
     },
     Rule {
         chain: String,
@@ -105,13 +107,13 @@ enum Address {
 /// The target for each value of the round-robin counter.
 #[derive(Deserialize)]
 struct RoundRobin {
-    set: Vec<(IgnoredAny, WithPort<Ipv4Addr>)>,
+    set: Vec<(IgnoredAny, Concatenation<(Ipv4Addr, u16)>)>,
 }
 
-/// The concatenation `value . port`.
+/// The values of an expression such as `address . port`.
 #[derive(Deserialize)]
-struct WithPort<T> {
-    concat: (T, u16),
+struct Concatenation<T> {
+    concat: T,
 }
 
 #[cfg(test)]
@@ -119,8 +121,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listing_skips_empty_maps_and_unknown_objects() {
-        let json = r#"{"nftables": [{"flowtable": {"name": "f"}}, {"map": {"name": "deliveries"}},
+    fn listing_skips_empty_sets_and_unknown_objects() {
+        let json = r#"{"nftables": [{"flowtable": {"name": "f"}}, {"set": {"name": "ingress_ports"}},
             {"rule": {"chain": "tcp_80", "expr": [{"dnat": {"addr": "10.0.0.1"}}]}}]}"#;
         assert_eq!(Listing::parse(json).unwrap(), Listing::default());
     }

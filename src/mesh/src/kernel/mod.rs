@@ -1,9 +1,10 @@
 //! Kernel data plane, based on nftables DNAT and connection tracking (conntrack).
 //!
 //! The kernel forwards connections on a published port to local and remote replicas without
-//! involving this process. The userspace listener for the same port is always open, and handles the
-//! connections that the rules do not match. The rules remain when the agent exits. After a restart,
-//! the agent replaces them once it has a route table.
+//! involving this process. It reaches a remote replica through the ingress network. The userspace
+//! listener for the same port is always open, and handles the connections that the rules do not
+//! match. The rules remain when the agent exits. After a restart, the agent replaces them once it
+//! has a route table.
 //!
 //! Conntrack is used to uphold the mesh's invariants:
 //!
@@ -28,19 +29,20 @@ use error::SyncError;
 use futures_util::future::BoxFuture;
 use host::RulesLock;
 pub use host::acquire;
+use listing::Listing;
 use peer_linux::conntrack::{self, ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
 use peer_linux::netlink::Netlink;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::spec::Protocol;
 use peer_routing::MeshEvent;
-use peer_routing::{Backend, Port, RouteTable};
+use peer_routing::{Backend, BackendAddress, Port, RouteTable};
 use peer_runtime::clock::aligned_interval;
 pub use rules::RuleConfig;
 use rules::{Rules, Target};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
@@ -127,7 +129,6 @@ impl KernelDataPlane {
     pub async fn start(
         access: KernelAccess,
         bind: IpAddr,
-        plaintext_addr: Option<SocketAddr>,
         tunnels: Arc<dyn TunnelOpener>,
         events: MeshEventSender,
         stop: CancellationToken,
@@ -140,7 +141,7 @@ impl KernelDataPlane {
         let previous_targets = previous_ports.flat_map(|(port, addrs)| addrs.iter().map(move |addr| (port.0, *addr)));
         let removed_targets = previous_targets.map(|target| (target, Instant::now())).collect();
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
-        let userspace = UserspaceDataPlane::start(bind, plaintext_addr, tunnels, event_sender, stop.clone());
+        let userspace = UserspaceDataPlane::start(bind, tunnels, event_sender, stop.clone());
         let (tables, table_queue) = mpsc::unbounded_channel();
         let (drains, drain_queue) = mpsc::unbounded_channel();
         let writer = Arc::new(RuleWriter { config, lock: Mutex::new(Some(lock)) });
@@ -159,12 +160,13 @@ impl KernelDataPlane {
             userspace_ports: BTreeSet::new(),
             installed: Rules::default(),
             removed_targets,
+            nodes_by_ingress_ip: BTreeMap::new(),
             may_have_stale_connects: true,
             has_stale_udp_flows: false,
             needs_rewrite: existing_rules.is_some(),
-            adopted: existing_rules.map(|existing_rules| AdoptedRules {
+            adopted: existing_rules.filter(|rules| *rules != Listing::default()).map(|rules| AdoptedRules {
                 until: Instant::now() + ADOPTION_TIMEOUT,
-                node_ports: existing_rules.node_ports,
+                ingress_ports: rules.ingress_ports,
             }),
             generation: None,
             docker_rule_present: false,
@@ -202,7 +204,7 @@ impl DataPlane for KernelDataPlane {
         };
         let (rules, entries) = tokio::task::block_in_place(read);
         let mut backends_by_port = self.backends_by_port.lock().unwrap_or_else(PoisonError::into_inner);
-        view::merge(self.userspace.view(), &mut backends_by_port, &rules, &entries, self.writer.config.allow_plaintext)
+        view::merge(self.userspace.view(), &mut backends_by_port, &rules, &entries)
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {
@@ -221,7 +223,7 @@ impl RuleWriter {
         if lock.is_none() {
             return Err(SyncError::Uninstalled);
         }
-        if !rules.is_empty() {
+        if rules.has_targets() {
             host::enable_ip_forwarding().map_err(SyncError::IpForwarding)?;
         }
         host::write_rules(rules, &self.config).await.map_err(SyncError::Nft)
@@ -241,10 +243,7 @@ impl RuleWriter {
 }
 
 async fn remove_rules() {
-    if let Err(error) =
-        host::write_rules(&Rules::default(), &RuleConfig { publish_on: None, node_ip: None, allow_plaintext: false })
-            .await
-    {
+    if let Err(error) = host::write_rules(&Rules::default(), &RuleConfig::default()).await {
         tracing::warn!(%error, "failed to remove the mesh's rules; run `nft delete table ip {}`", rules::TABLE);
     }
     host::remove_docker_accept_rule().await;
@@ -266,9 +265,9 @@ pub async fn remove_stale_rules() {
 /// or `until` passes.
 struct AdoptedRules {
     until: Instant,
-    /// The node ports in those rules. Other nodes send to them, but this agent may not have
-    /// discovered its containers yet.
-    node_ports: BTreeSet<Port>,
+    /// The ingress addresses and ports in those rules. Other nodes send to them, but this agent may
+    /// not have discovered its containers yet.
+    ingress_ports: BTreeSet<Target>,
 }
 
 /// A route table whose rules are installed, but for which [`MeshEvent::Applied`] has not been sent
@@ -320,6 +319,8 @@ struct Reconciler {
     /// Targets that were removed from the rules, with the time of removal. Each is kept while it
     /// has conntrack entries.
     removed_targets: BTreeMap<Target, Instant>,
+    /// The node behind each remote target in `table`, `installed` and `removed_targets`.
+    nodes_by_ingress_ip: BTreeMap<Ipv4Addr, NodeId>,
     /// True from the removal of a target until a poll finds no pending connection attempt to a
     /// removed target.
     may_have_stale_connects: bool,
@@ -406,12 +407,30 @@ impl Reconciler {
     async fn apply_table(&mut self, version: u64, table: Arc<RouteTable>) {
         let previous = std::mem::replace(&mut self.table, table);
         self.version = version;
+        self.record_remote_nodes();
         self.refresh_userspace_ports();
         self.install_rules().await;
         self.delete_dead_entries(&previous);
         if self.table.ports.keys().any(|(protocol, _)| *protocol == Protocol::Udp) {
             self.delete_stale_entries(false);
         }
+    }
+
+    /// Records the nodes of the route table's remote backends, and forgets unused addresses.
+    fn record_remote_nodes(&mut self) {
+        let targets = self.installed.targets().chain(self.removed_targets.keys().copied());
+        let in_use: BTreeSet<Ipv4Addr> = targets.map(|(_, addr)| *addr.ip()).collect();
+        self.nodes_by_ingress_ip.retain(|ip, _| in_use.contains(ip));
+        for backend in self.table.ports.values().flat_map(|backends| backends.iter()) {
+            if let BackendAddress::Remote { ingress_ip: Some(ip), .. } = backend.address {
+                self.nodes_by_ingress_ip.insert(ip, backend.node);
+            }
+        }
+    }
+
+    /// Returns the addresses of the current and recent targets on `nodes`.
+    fn ingress_ips_on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Ipv4Addr> {
+        self.nodes_by_ingress_ip.iter().filter(|(_, node)| nodes.contains(node)).map(|(ip, _)| *ip).collect()
     }
 
     async fn on_userspace_event(&mut self, event: MeshEvent) {
@@ -455,7 +474,7 @@ impl Reconciler {
         let routes = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
         let rules = Rules::from_table(&self.table, &self.writer.config, &self.userspace_ports, &routes);
         if self.needs_rewrite || rules != self.installed {
-            if !self.docker_rule_present && !rules.is_empty() {
+            if !self.docker_rule_present && rules.has_targets() {
                 self.docker_rule_present = self.writer.add_docker_accept_rule().await;
             }
             let before = self.netlink.generation().ok();
@@ -483,13 +502,13 @@ impl Reconciler {
         }
     }
 
-    /// Returns true if the route table is complete: every port has a replica, every adopted node
-    /// port is present, and the userspace data plane has applied it.
+    /// Returns true if the route table is complete: every port has a replica, every adopted
+    /// ingress port is present, and the userspace data plane has applied it.
     fn can_replace_adopted(&self, adopted: &AdoptedRules) -> bool {
         let ports = &self.table.ports;
         let all_ports_have_backends = !ports.is_empty() && ports.values().all(|backends| !backends.is_empty());
-        let all_node_ports_present = adopted.node_ports.is_empty();
-        all_ports_have_backends && all_node_ports_present && self.userspace_version == self.version
+        let has_ingress_ports = adopted.ingress_ports.iter().all(|port| self.table.ingress_targets.contains_key(port));
+        all_ports_have_backends && has_ingress_ports && self.userspace_version == self.version
     }
 
     fn record_backends(&self, rules: &Rules) {
@@ -532,7 +551,7 @@ impl Reconciler {
         // change the nftables generation, so also check periodically.
         self.docker_rule_present &= !rules_changed && !tick.is_multiple_of(DOCKER_RULE_CHECK_TICKS);
         if !self.docker_rule_present
-            && !self.installed.is_empty()
+            && self.installed.has_targets()
             && (rules_changed || tick.is_multiple_of(DOCKER_RULE_CHECK_TICKS))
         {
             self.docker_rule_present = self.writer.add_docker_accept_rule().await;
@@ -541,7 +560,7 @@ impl Reconciler {
             self.needs_rewrite = true;
             self.install_rules().await;
         }
-        if !self.installed.is_empty() {
+        if self.installed.has_targets() {
             self.delete_stale_entries(tick.is_multiple_of(FULL_SCAN_TICKS));
         }
     }
@@ -558,8 +577,8 @@ impl Reconciler {
             return; // The adopted rules are still active, and their targets are not in `installed`.
         }
         self.has_stale_udp_flows = false;
-        let table = self.table.clone();
-        let is_down = |addr: &SocketAddrV4| is_down(&table, *addr);
+        let down = self.ingress_ips_on(&self.table.down_nodes);
+        let is_down = |addr: &SocketAddrV4| down.contains(addr.ip());
         self.removed_targets.retain(|(_, addr), since| since.elapsed() < REMOVED_TARGET_MAX_AGE || is_down(addr));
         let targets: BTreeSet<Target> = self.installed.targets().collect();
         let to_scan = targets.iter().filter(|(_, addr)| is_down(addr)).chain(self.removed_targets.keys());
@@ -732,7 +751,7 @@ impl Reconciler {
             table.local_targets.values().chain(table.draining_targets.values()).filter_map(rules::as_ipv4).collect()
         };
         let stopped = &local(previous) - &local(&self.table);
-        let down: BTreeSet<Ipv4Addr> = BTreeSet::new();
+        let down = self.ingress_ips_on(&(&*self.table.down_nodes - &*previous.down_nodes));
         let timeouts = self.timeouts.clone();
         let is_dead = |entry: &ConntrackEntry| {
             stopped.contains(&entry.backend_addr) || down.contains(entry.backend_addr.ip()) && timeouts.is_stuck(entry)
@@ -742,9 +761,4 @@ impl Reconciler {
             let _ = conntrack::delete(&mut self.netlink, entry);
         }
     }
-}
-
-/// Returns true if every member at the IP address of `addr` is considered down.
-fn is_down(table: &RouteTable, addr: SocketAddrV4) -> bool {
-    false
 }

@@ -23,7 +23,6 @@ pub fn merge(
     backends_by_port: &mut BackendsByPort,
     rules: &BTreeMap<Port, BTreeSet<SocketAddrV4>>,
     entries: &[ConntrackEntry],
-    allow_plaintext: bool,
 ) -> MeshView {
     view.plane = "kernel";
     let mut counts_by_addr: BTreeMap<SocketAddrV4, ConnectionCounts> = BTreeMap::new();
@@ -38,7 +37,7 @@ pub fn merge(
         port.path = "kernel";
         let Some(backends) = backends_by_port.get_mut(&key) else { continue };
         backends.retain(|task, backend| {
-            let Some(addr) = dnat_target(backend, allow_plaintext) else { return false };
+            let Some(addr) = dnat_target(backend) else { return false };
             let (is_routable, counts) =
                 (targets.contains(&addr), counts_by_addr.get(&addr).copied().unwrap_or_default());
             let is_listed = port.replicas.iter().any(|replica| replica.task == *task);

@@ -1,15 +1,17 @@
 //! Tests of the rules against a real kernel.
 //!
-//! The test creates network namespaces for a node, three containers behind its bridge, a second
-//! node and a client. It needs root, `ip`, `unshare`, `nsenter`, `nft` and `iptables`. Without
-//! them, it prints a notice and is skipped.
+//! Each test creates network namespaces for a node, containers behind its bridges, a client on its
+//! LAN, and one that stands for the rest of the ingress network. The tests need root, `ip`,
+//! `unshare`, `nsenter`, `nft` and `iptables`. Without them, they print a notice and are skipped.
+
+mod ingress;
 
 use super::*;
 use crate::{ReplicaState, TunnelFuture};
 use peer_model::spec::Protocol;
-use peer_routing::{Backend, BackendAddress};
+use peer_routing::Subnets;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc as channel;
 
@@ -17,13 +19,16 @@ const DEADLINE: Duration = Duration::from_secs(30);
 const WEB: Port = (Protocol::Tcp, 9000);
 const DNS: Port = (Protocol::Udp, 5353);
 const NODE: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 1);
-const OTHER: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 2);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 9);
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 1);
 const ONE: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 2);
 const TWO: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 3);
 const THREE: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 4);
-const NODE_PORT: u16 = 61_005;
+/// The ingress addresses of the node, of a replica on another node, and of the replica [`ONE`].
+const NODE_INGRESS: Ipv4Addr = Ipv4Addr::new(10, 192, 0, 2);
+const OTHER: Ipv4Addr = Ipv4Addr::new(10, 192, 0, 9);
+const ONE_INGRESS: Ipv4Addr = Ipv4Addr::new(10, 192, 0, 11);
+const OTHER_NODE: NodeId = NodeId::from_u128(2);
 
 /// A network namespace, kept alive by a child process.
 struct Namespace(Child);
@@ -125,6 +130,33 @@ impl Drop for Namespace {
     }
 }
 
+/// Returns the namespaces of the node, three containers, the other node and the client. Returns
+/// `None` if the test must be skipped.
+fn create_namespaces() -> Option<[Namespace; 6]> {
+    if let Some(reason) = missing_prerequisite() {
+        assert!(std::env::var_os("CI").is_none(), "CI must test the kernel data plane: {reason}");
+        eprintln!("SKIPPED: the kernel data plane was not tested: {reason}");
+        return None;
+    }
+    let [node, one, two, three, other, client] = std::array::from_fn(|_| Namespace::new());
+    node.sh(&format!(
+        "echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter; \
+         ip link add lan type bridge; ip addr add {NODE}/24 dev lan; ip link set lan up; \
+         ip link add docker0 type bridge; ip addr add {GATEWAY}/24 dev docker0; ip link set docker0 up; \
+         ip link add peer-ingress mtu 1400 type veth peer name eth0 mtu 1400 netns {}; \
+         ip addr add {NODE_INGRESS}/24 dev peer-ingress; ip link set peer-ingress up",
+        other.pid()
+    ));
+    other.sh(&format!(
+        "ip addr add {OTHER}/32 dev eth0; ip link set eth0 up; ip route add default via {NODE_INGRESS} dev eth0 onlink"
+    ));
+    node.attach("docker0", &one, ONE, GATEWAY);
+    node.attach("docker0", &two, TWO, GATEWAY);
+    node.attach("docker0", &three, THREE, GATEWAY);
+    node.attach("lan", &client, CLIENT, NODE);
+    Some([node, one, two, three, other, client])
+}
+
 fn read_greeting(addr: SocketAddr) -> Result<String, ErrorKind> {
     let mut client = TcpStream::connect_timeout(&addr, Duration::from_secs(5)).map_err(|e| e.kind())?;
     client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
@@ -165,11 +197,12 @@ fn task(ip: Ipv4Addr) -> TaskId {
 }
 
 fn backend(ip: Ipv4Addr, target: u16) -> Backend {
-    let address = match ip {
-        OTHER => BackendAddress::Remote { agent: SocketAddr::new(ip.into(), 7373), node_port: Some(61_000) },
-        _ => BackendAddress::Local(ip.into()),
+    let remote = BackendAddress::Remote { agent: SocketAddr::from(([10, 88, 0, 2], 7373)), ingress_ip: Some(ip) };
+    let (node, address) = match ip {
+        OTHER => (OTHER_NODE, remote),
+        _ => (NodeId::from_u128(1), BackendAddress::Local(ip.into())),
     };
-    Backend { task: task(ip), node: NodeId::from_u128(1), target, address }
+    Backend { task: task(ip), node, target, address }
 }
 
 fn table(replicas: &[Ipv4Addr]) -> Arc<RouteTable> {
@@ -182,8 +215,9 @@ fn table(replicas: &[Ipv4Addr]) -> Arc<RouteTable> {
             (DNS, [backend(ONE, 53)].into()),
         ]),
         local_targets: local.into(),
-        node_ports: BTreeMap::from([((Protocol::Tcp, NODE_PORT), SocketAddr::new(ONE.into(), 80))]),
-        members: Arc::new(BTreeMap::from([(OTHER.into(), true)])),
+        ingress_targets: [((Protocol::Tcp, SocketAddrV4::new(ONE_INGRESS, 80)), SocketAddr::new(ONE.into(), 80))]
+            .into(),
+        subnets: Subnets { ingress: "10.192.0.0/24".parse().ok(), internal: BTreeSet::new() },
         ..RouteTable::default()
     })
 }
@@ -202,7 +236,7 @@ impl Node {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let (event_sender, events) = mpsc::channel(16);
         let stop = CancellationToken::new();
-        let config = RuleConfig { publish_on: None, node_ip: Some(NODE), allow_plaintext: true };
+        let config = RuleConfig::default();
         let plane = runtime.block_on(async {
             let access = acquire(config.clone()).await.unwrap();
             let second = acquire(config).await.err().unwrap();
@@ -210,7 +244,6 @@ impl Node {
             KernelDataPlane::start(
                 access,
                 Ipv4Addr::UNSPECIFIED.into(),
-                None,
                 Arc::new(NoTunnels),
                 event_sender,
                 stop.clone(),
@@ -279,24 +312,10 @@ fn has_table(node: &Namespace) -> bool {
 
 #[test]
 fn kernel_data_plane_forwards_drains_and_survives_restart() {
-    if let Some(reason) = missing_prerequisite() {
-        assert!(std::env::var_os("CI").is_none(), "CI must test the kernel data plane: {reason}");
-        eprintln!("SKIPPED: the kernel data plane was not tested: {reason}");
-        return;
-    }
-    let [node, one, two, three, other, client] = std::array::from_fn(|_| Namespace::new());
-    node.sh(&format!(
-        "ip link add lan type bridge; ip addr add {NODE}/24 dev lan; ip link set lan up; \
-         ip link add br0 type bridge; ip addr add {GATEWAY}/24 dev br0; ip link set br0 up"
-    ));
-    node.attach("br0", &one, ONE, GATEWAY);
-    node.attach("br0", &two, TWO, GATEWAY);
-    node.attach("br0", &three, THREE, GATEWAY);
-    node.attach("lan", &other, OTHER, NODE);
-    node.attach("lan", &client, CLIENT, NODE);
+    let Some([node, one, two, three, other, client]) = create_namespaces() else { return };
     let _one = one.replica("one", 80);
     let stop_two = two.replica("two", 80);
-    let _other = other.replica("other", 61_000);
+    let _other = other.replica("other", 80);
 
     let mut agent = node.run(Node::start);
     agent.apply(1, &[ONE, TWO, OTHER]);
@@ -306,7 +325,7 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
     assert_eq!(three.responders(6, NODE, WEB.1), all_replicas, "from a container");
     assert_eq!(three.responders(6, GATEWAY, WEB.1), all_replicas, "through another address of the machine");
     let greetings: BTreeSet<String> = (0..3).map(|_| client.read_greeting(NODE, WEB.1).unwrap()).collect();
-    let expected = [format!("one {CLIENT}"), format!("two {CLIENT}"), format!("other {NODE}")];
+    let expected = [format!("one {CLIENT}"), format!("two {CLIENT}"), format!("other {NODE_INGRESS}")];
     assert_eq!(greetings, expected.into(), "client addresses seen by the replicas");
     // The userspace listener handles these connections. It has no tunnels in this test, so it
     // reaches only local replicas.
@@ -316,8 +335,6 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
         let greeting = node.run(move || read_greeting(loopback.parse().unwrap())).unwrap();
         assert!(local.iter().any(|name| greeting.starts_with(name)), "{loopback}: {greeting}");
     }
-    assert_eq!(other.read_greeting(NODE, NODE_PORT), Ok(format!("one {OTHER}")));
-    assert_eq!(client.read_greeting(NODE, NODE_PORT), Err(ErrorKind::ConnectionRefused), "not a member");
 
     // A deregistered replica gets no new connections. It is drained once its existing ones are
     // idle.
@@ -408,13 +425,13 @@ fn kernel_data_plane_forwards_drains_and_survives_restart() {
 
     // A UDP flow that is never idle is eventually moved off a deregistered remote replica, although
     // this node gets no notice that the replica stopped.
-    let remote_replica = other.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 61_000)).unwrap());
+    let remote_replica = other.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).unwrap());
     let mut remote_only = RouteTable::clone(&table(&[TWO, OTHER]));
     remote_only.ports.insert(DNS, [backend(OTHER, 53)].into());
     agent.apply_table(6, remote_only.into());
     let busy_client = client.run(|| UdpSocket::bind((CLIENT, 0)).unwrap());
     busy_client.send_to(b"hello", (NODE, DNS.1)).unwrap();
-    assert_eq!(remote_replica.recv_from(&mut buffer).unwrap().1.ip(), IpAddr::V4(NODE));
+    assert_eq!(remote_replica.recv_from(&mut buffer).unwrap().1.ip(), IpAddr::V4(NODE_INGRESS));
     agent.apply(7, &[TWO, OTHER]);
     echo.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     wait_until("the flow is rerouted", || {
