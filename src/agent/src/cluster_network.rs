@@ -24,6 +24,8 @@ enum UnavailableReason {
     DemoEngine,
     #[error("the node advertises a loopback address")]
     Loopback,
+    #[error("the engine is rootless or runs in another network namespace than the agent")]
+    ForeignEngine,
     #[error(transparent)]
     Router(#[from] Unavailable),
 }
@@ -41,6 +43,8 @@ pub async fn start(
     } else if advertise.ip().is_loopback() {
         // Several agents may share this machine and its engine, as in the demo.
         Err(UnavailableReason::Loopback)
+    } else if is_in_another_namespace(&config.engine).await == Some(true) {
+        Err(UnavailableReason::ForeignEngine)
     } else {
         let config = RouterConfig { data_dir: config.data_dir.clone(), listen: config.listen, advertise, node };
         RouterHandle::start(config, events, stop).await.map_err(UnavailableReason::from)
@@ -51,6 +55,8 @@ pub async fn start(
             (Some(router), NetworkSupport::Available(network))
         }
         Err(reason) => {
+            // An earlier agent with other options may have started a daemon.
+            peer_netd::uninstall(&config.data_dir).await;
             let effect = "containers reach only containers on this node, and services have no virtual IPs";
             tracing::info!(%reason, "the cluster network is unavailable: {effect}; published ports work");
             (None, NetworkSupport::Unavailable(reason.to_string()))
@@ -90,4 +96,15 @@ pub async fn remove_bridges(bridges: &Bridges) {
         reason,
         "cannot remove the cluster's networks: run docker network prune --filter label=peer.network"
     );
+}
+
+/// Returns true if the engine's bridges are in another network namespace, where the router cannot
+/// reach them. Returns `None` if the engine is not running or its process is not visible.
+async fn is_in_another_namespace(engine: &EngineChoice) -> Option<bool> {
+    let EngineChoice::Docker(socket) = engine else { return None };
+    let pid = tokio::net::UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?;
+    // Only the engine's own process counts. The socket may belong to a proxy or to systemd.
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
+    Some(name.trim() == "dockerd" && namespace(&pid.to_string())? != namespace("thread-self")?)
 }

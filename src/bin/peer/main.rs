@@ -1,12 +1,13 @@
 //! The `peer` program.
 //!
 //! This crate holds the commands that run agents: [`start`] runs one agent, and [`demo`] runs a
-//! cluster on the local machine. Both set up their log with [`logging`]. All other commands are
-//! clients of the HTTP API and live in [`peer_cli`].
+//! cluster on the local machine. Both set up their log with [`logging`]. An agent runs [`net`] as
+//! its network daemon. All other commands are clients of the HTTP API and live in [`peer_cli`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod demo;
 mod logging;
+mod net;
 mod start;
 
 use std::process::ExitCode;
@@ -18,6 +19,8 @@ enum LocalCommand {
     Demo(demo::DemoArgs),
     #[command(hide = true)]
     Greeter(demo::GreeterArgs),
+    #[command(hide = true)]
+    Net(net::NetArgs),
 }
 
 fn main() -> ExitCode {
@@ -25,6 +28,7 @@ fn main() -> ExitCode {
         LocalCommand::Start(args) => start::start(*args),
         LocalCommand::Demo(args) => demo::run(&args),
         LocalCommand::Greeter(args) => demo::run_greeter(&args),
+        LocalCommand::Net(net::NetArgs {}) => net::run(),
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,18 +1,26 @@
 //! The agent's connection to the network daemon.
 
+use crate::protocol::{Call, Reply};
 use peer_model::ids::{NodeId, ObjectId, TaskId};
-use peer_model::network::{Ipv4Net, PublicKey};
+use peer_model::network::{Ipv4Net, PublicKey, bridge_name};
 use peer_network::{Change, NetworkEvent};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+/// How long [`RouterHandle::connect`] waits. It leaves time to restart the daemon.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the other calls wait for the daemon's reply.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The settings of a node's router.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RouterConfig {
     /// The agent's data directory.
     pub data_dir: PathBuf,
@@ -30,6 +38,21 @@ pub enum Unavailable {
     /// The router needs Linux.
     #[error("it needs Linux")]
     NotLinux,
+    /// The agent may not create namespaces or configure the node's network.
+    #[error("it needs CAP_NET_ADMIN and CAP_SYS_ADMIN: run the agent as root")]
+    NotPrivileged,
+    /// The `nft` program is missing.
+    #[error("it needs the nft program: install the nftables package")]
+    NftNotInstalled,
+    /// The kernel or the `nft` program cannot load the router's rules. Holds the error message.
+    #[error("nftables rejects the router's rules ({0}): upgrade the kernel or the nftables package")]
+    RulesRejected(String),
+    /// Another agent has a router in this network namespace.
+    #[error("another agent on this machine uses it: run `peer leave` there, or delete that agent's data directory")]
+    InUse,
+    /// The router's namespace, its key or its daemon cannot be set up.
+    #[error(transparent)]
+    Setup(#[from] io::Error),
 }
 
 /// The reason why a request to the router failed.
@@ -38,6 +61,12 @@ pub enum RouterError {
     /// The daemon is not running.
     #[error("the network daemon is not running")]
     Disconnected,
+    /// The router was not connected to a network in time.
+    #[error("the router is not connected to bridge {bridge}: see `peer status` and the agent's log for the cause")]
+    NotConnected {
+        /// The name of the network's bridge.
+        bridge: String,
+    },
 }
 
 /// The result of probing one peer through the tunnel.
@@ -64,47 +93,75 @@ pub struct RouterStats {
     pub dns_queries: BTreeMap<String, u64>,
 }
 
+/// A message from a [`RouterHandle`] to the task that supervises the daemon.
+pub(crate) enum Command {
+    Update { version: u64, changes: Vec<Change> },
+    AwaitDrained { task: TaskId, addresses: Vec<Ipv4Addr> },
+    Call(Call, oneshot::Sender<Reply>),
+}
+
 /// The agent's handle to its router. Cheap to clone.
 #[derive(Clone)]
-pub struct RouterHandle {}
+pub struct RouterHandle {
+    pub(crate) commands: mpsc::UnboundedSender<Command>,
+    pub(crate) public_key: PublicKey,
+    pub(crate) routes: Arc<[Ipv4Net]>,
+    pub(crate) data_dir: Arc<Path>,
+    /// Ends the supervising task.
+    pub(crate) stop: CancellationToken,
+}
 
 impl RouterHandle {
     /// Connects to the network daemon, and starts it if it is not running. The router's reports go
     /// to `events`. Cancelling `stop` ends the connection but not the daemon.
     ///
     /// # Errors
-    /// Returns the reason why this node cannot take part in the cluster network.
+    /// Returns the reason why this node cannot take part in the cluster network. A daemon that an
+    /// earlier agent started for the same data directory is then removed.
     pub async fn start(
-        _: RouterConfig,
-        _events: mpsc::Sender<NetworkEvent>,
-        _stop: CancellationToken,
+        config: RouterConfig,
+        events: mpsc::Sender<NetworkEvent>,
+        stop: CancellationToken,
     ) -> Result<Self, Unavailable> {
-        Err(Unavailable::NotLinux)
+        #[cfg(target_os = "linux")]
+        return crate::supervisor::start(config, &["net"], events, stop).await;
+        #[cfg(not(target_os = "linux"))]
+        {
+            drop((config, events, stop));
+            Err(Unavailable::NotLinux)
+        }
     }
 
     /// Returns this node's WireGuard key.
     pub fn public_key(&self) -> PublicKey {
-        todo!()
+        self.public_key
     }
 
     /// Returns the node's own routes at the start. [`NetworkEvent::Routes`] reports changes.
     pub fn routes(&self) -> Vec<Ipv4Net> {
-        todo!()
+        self.routes.to_vec()
     }
 
     /// Applies changes of the network table. The first call replaces the daemon's whole table.
-    pub fn update(&self, _version: u64, _changes: Vec<Change>) {}
+    pub fn update(&self, version: u64, changes: Vec<Change>) {
+        self.send(Command::Update { version, changes });
+    }
 
     /// Requests a [`NetworkEvent::Drained`] when no connection to `addresses` is active.
-    pub fn await_drained(&self, _task: TaskId, _addresses: Vec<Ipv4Addr>) {}
+    pub fn await_drained(&self, task: TaskId, addresses: Vec<Ipv4Addr>) {
+        self.send(Command::AwaitDrained { task, addresses });
+    }
 
     /// Waits until `network` is in the table and the router is connected to its bridge, which must
     /// exist.
     ///
     /// # Errors
-    /// Fails if that takes longer than a few seconds.
-    pub async fn connect(&self, _network: ObjectId) -> Result<(), RouterError> {
-        todo!()
+    /// Fails if that takes longer than ten seconds.
+    pub async fn connect(&self, network: ObjectId) -> Result<(), RouterError> {
+        match self.call(Call::Connect(network), CONNECT_TIMEOUT).await {
+            Some(Reply::Connected) => Ok(()),
+            _ => Err(RouterError::NotConnected { bridge: bridge_name(network) }),
+        }
     }
 
     /// Probes all peers now. It takes at most three seconds.
@@ -112,7 +169,10 @@ impl RouterHandle {
     /// # Errors
     /// Fails if the daemon is not running.
     pub async fn probe(&self) -> Result<BTreeMap<NodeId, ProbeResult>, RouterError> {
-        todo!()
+        match self.call(Call::Probe, CALL_TIMEOUT).await {
+            Some(Reply::Probes(results)) => Ok(results),
+            _ => Err(RouterError::Disconnected),
+        }
     }
 
     /// Returns the router's state and counters.
@@ -120,9 +180,39 @@ impl RouterHandle {
     /// # Errors
     /// Fails if the daemon is not running.
     pub async fn stats(&self) -> Result<RouterStats, RouterError> {
-        todo!()
+        match self.call(Call::Stats, CALL_TIMEOUT).await {
+            Some(Reply::Stats(stats)) => Ok(stats),
+            _ => Err(RouterError::Disconnected),
+        }
     }
 
     /// Stops the daemon and removes every device, route and rule. Called when the node leaves.
-    pub async fn uninstall(&self) {}
+    pub async fn uninstall(&self) {
+        self.stop.cancel();
+        self.commands.closed().await;
+        uninstall(&self.data_dir).await;
+    }
+
+    fn send(&self, command: Command) {
+        // Sending fails only after shutdown, when the agent no longer waits for reports.
+        let _ = self.commands.send(command);
+    }
+
+    async fn call(&self, call: Call, limit: Duration) -> Option<Reply> {
+        let (sender, reply) = oneshot::channel();
+        self.send(Command::Call(call, sender));
+        tokio::time::timeout(limit, reply).await.ok()?.ok()
+    }
+}
+
+/// Stops the daemon that belongs to `data_dir`, and removes its devices, routes and rules. Does
+/// nothing if no agent has started a daemon for that directory. The agent must not have a running
+/// [`RouterHandle`].
+pub async fn uninstall(data_dir: &Path) {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = crate::process::uninstall(data_dir).await {
+        tracing::warn!(%error, "failed to remove the cluster network; a reboot removes what is left");
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = data_dir;
 }

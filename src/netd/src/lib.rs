@@ -1,11 +1,59 @@
 //! The network daemon, which runs a node's router and DNS server, and the agent's client for it.
+//!
+//! The daemon (`peer net`) is a separate process, so that traffic and name resolution continue
+//! while the agent restarts. The agent starts it through a [`RouterHandle`], and sends it the
+//! changes of the node's network table.
+//!
+//! - `client` and `supervisor` run in the agent. `process` and `protocol` connect the two processes.
+//! - `daemon` is the main loop. It applies the table with `router`, and watches the node with `host`.
+//! - `connections` reports when a change is in effect and when a task is drained.
+//! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "a `RouterHandle` cannot be created"))]
 
 mod client;
 #[cfg(target_os = "linux")]
+mod connections;
+#[cfg(target_os = "linux")]
+mod daemon;
+#[cfg(target_os = "linux")]
 pub mod dns;
 #[cfg(target_os = "linux")]
+mod host;
+#[cfg(target_os = "linux")]
 pub mod probe;
+#[cfg(target_os = "linux")]
+mod process;
+mod protocol;
+#[cfg(target_os = "linux")]
+mod router;
+#[cfg(target_os = "linux")]
+mod supervisor;
+#[cfg(all(test, target_os = "linux"))]
+mod tests;
 
-pub use client::{ProbeResult, RouterConfig, RouterError, RouterHandle, RouterStats, Unavailable};
+pub use client::{ProbeResult, RouterConfig, RouterError, RouterHandle, RouterStats, Unavailable, uninstall};
+#[cfg(target_os = "linux")]
+pub use daemon::run_daemon;
+use peer_network::NetworkTable;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::{fmt, io};
+
+/// The daemon's table. Only the main loop changes it, and no task holds the lock while it waits.
+type SharedTable = Arc<RwLock<NetworkTable>>;
+
+fn read(table: &SharedTable) -> RwLockReadGuard<'_, NetworkTable> {
+    table.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Adds the operation that failed to an I/O error.
+trait Context {
+    fn context(self, operation: impl fmt::Display) -> Self;
+}
+
+impl<T> Context for io::Result<T> {
+    fn context(self, operation: impl fmt::Display) -> Self {
+        self.map_err(|error| io::Error::new(error.kind(), format!("{operation}: {error}")))
+    }
+}

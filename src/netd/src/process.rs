@@ -1,0 +1,288 @@
+//! The daemon as a process: its socket, the resources that outlive it, and its start and removal.
+//!
+//! The agent and the daemon both hold the [`Resources`], and each passes them to the other's
+//! successor. The router's namespace thus exists, and DNS queries are queued, while either runs.
+//!
+//! A new daemon receives the resources and its [`Settings`] on standard input, and then listens on
+//! a socket in the data directory. It greets each connection with the resources and its identity.
+//! The format of that greeting must not change, because an upgraded agent reads it.
+
+use crate::protocol::{read_frame, write_frame};
+use crate::{Context, RouterConfig, Unavailable, dns, router};
+use peer_linux::namespace::Namespace;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+};
+use rustix::process::{Pid, Signal};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::net as blocking;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Interest};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Name of the daemon's socket in the data directory.
+pub const SOCKET_FILE: &str = "network.sock";
+/// Name of the file in the data directory that holds the WireGuard key, followed by the node's id.
+const KEY_FILE: &str = "wireguard.key";
+/// Name of the abstract Unix socket that allows one router per network namespace. It accepts no
+/// requests, because any container on the host's network can connect to it.
+const LOCK_NAME: &[u8] = b"peer-router";
+/// How long the daemon may take to start, to send its greeting, or to exit.
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an exiting process may take to release the lock after it has closed its connections.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const DESCRIPTORS: usize = 4;
+
+/// Everything that a daemon is started with.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Settings {
+    /// The agent's settings.
+    pub config: RouterConfig,
+    /// The node's WireGuard key.
+    pub private_key: [u8; 32],
+    /// Describes the executable and the settings. An agent replaces a daemon with another identity.
+    pub identity: String,
+}
+
+impl Settings {
+    /// Reads the node's key, or creates one if the data directory has none for this node.
+    pub fn load(mut config: RouterConfig) -> io::Result<Self> {
+        config.data_dir = config.data_dir.canonicalize().context("cannot open the data directory")?;
+        let private_key = load_key(&config).context(format_args!("cannot store {KEY_FILE} in the data directory"))?;
+        let program = fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
+        let build = (env!("CARGO_PKG_VERSION"), program.len(), program.mtime(), program.mtime_nsec());
+        let identity = format!("{build:?} {config:?} {:?}", peer_tunnel::PrivateKey(private_key).public_key());
+        Ok(Self { config, private_key, identity })
+    }
+}
+
+fn load_key(config: &RouterConfig) -> io::Result<[u8; 32]> {
+    let (path, node) = (config.data_dir.join(KEY_FILE), config.node.to_string());
+    if let Some((key, owner)) = fs::read(&path).unwrap_or_default().split_first_chunk()
+        && owner == node.as_bytes()
+    {
+        return Ok(*key);
+    }
+    let mut key = [0; 32];
+    File::open("/dev/urandom")?.read_exact(&mut key)?;
+    // An incomplete file has no valid node id, so the next start replaces it.
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    file.write_all(&[&key, node.as_bytes()].concat())?;
+    file.sync_all()?;
+    Ok(key)
+}
+
+/// The kernel objects that must outlive both the agent and the daemon.
+pub struct Resources {
+    /// The router's network namespace.
+    pub namespace: Namespace,
+    /// The DNS server's sockets.
+    pub dns: dns::Sockets,
+    /// The socket with the [`LOCK_NAME`].
+    pub lock: blocking::UnixListener,
+}
+
+impl Resources {
+    /// Takes the lock, and creates an empty router.
+    pub async fn create() -> Result<Self, Unavailable> {
+        let lock = take_lock().await.context("cannot lock the router")?.ok_or(Unavailable::InUse)?;
+        let namespace = Namespace::create().context("cannot create a network namespace")?;
+        router::configure(&namespace)?;
+        let dns = dns::Sockets::bind(&namespace).context("cannot open the DNS server's sockets")?;
+        Ok(Self { namespace, dns, lock })
+    }
+
+    /// Sends copies of the descriptors, followed by `message`.
+    pub async fn send(&self, stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
+        let descriptors = [self.namespace.as_fd(), self.dns.udp.as_fd(), self.dns.tcp.as_fd(), self.lock.as_fd()];
+        let send = || {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+            let mut control = SendAncillaryBuffer::new(&mut space);
+            control.push(SendAncillaryMessage::ScmRights(&descriptors));
+            Ok(rustix::net::sendmsg(&*stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?)
+        };
+        stream.async_io(Interest::WRITABLE, send).await?;
+        write_frame(stream, message).await
+    }
+
+    /// Receives what [`Resources::send`] sent.
+    pub async fn receive<T: serde::de::DeserializeOwned>(stream: &mut UnixStream) -> io::Result<(Self, T)> {
+        let receive = || {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS))];
+            let mut control = RecvAncillaryBuffer::new(&mut space);
+            rustix::net::recvmsg(&*stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+            Ok(match control.drain().next() {
+                Some(RecvAncillaryMessage::ScmRights(descriptors)) => descriptors.collect(),
+                _ => Vec::new(),
+            })
+        };
+        let descriptors = stream.async_io(Interest::READABLE, receive).await?;
+        let [namespace, udp, tcp, lock]: [OwnedFd; DESCRIPTORS] =
+            descriptors.try_into().map_err(|_| io::Error::other("the router's descriptors are missing"))?;
+        let dns = dns::Sockets { udp: udp.into(), tcp: tcp.into() };
+        Ok((Self { namespace: namespace.into(), dns, lock: lock.into() }, read_frame(stream).await?))
+    }
+}
+
+/// Takes the lock. Returns `None` if the router of another data directory has it.
+async fn take_lock() -> io::Result<Option<blocking::UnixListener>> {
+    if let Some(lock) = try_lock()? {
+        return Ok(Some(lock));
+    }
+    // A connection makes the other daemon check its data directory. If that was deleted, the daemon
+    // closes the connection only after it has removed its router.
+    if let Ok(mut stream) = UnixStream::connect(Path::new(&format!("\0{}", LOCK_NAME.escape_ascii()))).await {
+        let _ = timeout(PROCESS_TIMEOUT, stream.read_u8()).await;
+    }
+    let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
+    loop {
+        let lock = try_lock()?;
+        if lock.is_some() || Instant::now() >= deadline {
+            return Ok(lock);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn try_lock() -> io::Result<Option<blocking::UnixListener>> {
+    match blocking::UnixListener::bind_addr(&blocking::SocketAddr::from_abstract_name(LOCK_NAME)?) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns a path to the daemon's socket that is short enough for a socket address. It is valid
+/// while `data_dir` is open.
+fn socket_path(data_dir: &File) -> String {
+    format!("/proc/self/fd/{}/{SOCKET_FILE}", data_dir.as_raw_fd())
+}
+
+/// Creates the daemon's socket, replacing that of an earlier daemon.
+pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
+    let directory = File::open(data_dir)?;
+    let path = socket_path(&directory);
+    let _ = fs::remove_file(&path);
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// Returns true if the other end of `stream` belongs to the same user as this process.
+pub fn is_trusted(stream: &UnixStream) -> bool {
+    stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
+}
+
+/// A running daemon.
+pub struct Process {
+    /// A second handle to the connection. It shows when the process has exited.
+    stream: UnixStream,
+}
+
+/// A new connection to a daemon, with the contents of its greeting.
+pub struct Greeting {
+    /// The daemon.
+    pub process: Process,
+    /// The connection.
+    pub stream: UnixStream,
+    /// The daemon's resources.
+    pub resources: Resources,
+    /// See [`Settings::identity`].
+    pub identity: String,
+}
+
+impl Process {
+    /// Connects to the daemon of `data_dir`. Returns `None` if there is none, or if it did not
+    /// respond and was therefore killed.
+    pub async fn connect(data_dir: &Path) -> Option<Greeting> {
+        let (process, mut stream) = Self::open(data_dir).await?;
+        if let Ok(Ok((resources, identity))) = timeout(PROCESS_TIMEOUT, Resources::receive(&mut stream)).await {
+            return Some(Greeting { process, stream, resources, identity });
+        }
+        process.kill().await;
+        None
+    }
+
+    async fn open(data_dir: &Path) -> Option<(Self, UnixStream)> {
+        let directory = File::open(data_dir).ok()?;
+        let stream = UnixStream::connect(socket_path(&directory)).await.ok().filter(is_trusted)?;
+        let copy = UnixStream::from_std(stream.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
+        Some((Self { stream: copy }, stream))
+    }
+
+    /// Runs this process's executable with `args` as a daemon, and connects to it.
+    pub async fn spawn(args: &[&str], settings: &Settings, resources: &Resources) -> io::Result<Greeting> {
+        let (mut stream, stdin) = UnixStream::pair()?;
+        resources.send(&mut stream, settings).await?;
+        // This path is valid even after an upgrade has replaced the file.
+        let mut child = tokio::process::Command::new("/proc/self/exe")
+            .arg0("peer")
+            .args(args)
+            .env_remove("PEER_TOKEN")
+            .current_dir("/")
+            .stdin(OwnedFd::from(stdin.into_std()?))
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        if let Some(stderr) = child.stderr.take() {
+            // Only fatal errors arrive here. Warnings arrive on the connection.
+            tokio::spawn(async move {
+                let mut lines = BufReader::new(stderr).lines();
+                while let Ok(Some(line)) = lines.next_line().await {
+                    tracing::error!("network daemon: {line}");
+                }
+            });
+        }
+        let deadline = Instant::now() + PROCESS_TIMEOUT;
+        while Instant::now() < deadline {
+            if let Some(status) = child.try_wait()? {
+                return Err(io::Error::other(format!("it ended with {status}; the agent's log has the cause")));
+            }
+            if let Some(greeting) = Self::connect(&settings.config.data_dir).await {
+                tokio::spawn(async move { child.wait().await });
+                return Ok(greeting);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        child.kill().await?;
+        Err(io::Error::other(format!("it did not respond within {} s", PROCESS_TIMEOUT.as_secs())))
+    }
+
+    /// Kills the daemon and waits until it has exited. The router's kernel state remains.
+    pub async fn kill(mut self) {
+        use rustix::event::{PollFd, PollFlags, Timespec, poll};
+        // If the connection is closed, the process may be gone and its id may have been reused.
+        let mut state = [PollFd::new(&self.stream, PollFlags::RDHUP)];
+        if poll(&mut state, Some(&Timespec::default())) == Ok(0)
+            && let Some(pid) = self.stream.peer_cred().ok().and_then(|peer| Pid::from_raw(peer.pid()?))
+        {
+            let _ = rustix::process::kill_process(pid, Signal::KILL);
+            let _ = timeout(PROCESS_TIMEOUT, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
+        }
+    }
+}
+
+/// Implements [`crate::uninstall`].
+pub async fn uninstall(data_dir: &Path) -> io::Result<()> {
+    if !data_dir.join(SOCKET_FILE).exists() {
+        return Ok(());
+    }
+    if let Some((process, _)) = Process::open(data_dir).await {
+        process.kill().await;
+    }
+    let _ = fs::remove_file(data_dir.join(KEY_FILE));
+    // If the lock is taken, the devices and rules belong to another agent's router.
+    if let Some(_lock) = take_lock().await? {
+        router::uninstall().await?;
+    }
+    fs::remove_file(data_dir.join(SOCKET_FILE))
+}

@@ -1,0 +1,270 @@
+//! The router's links to the bridges and to the node, and its routes outside the tunnel.
+//!
+//! Each link is a veth pair. The end in the router has an alias that describes its addresses. The
+//! alias is set last, so a pair with the expected alias is complete, and any other is replaced.
+
+use crate::Context;
+use futures_util::TryStreamExt;
+use ipnet::Ipv4Net;
+use peer_linux::namespace::Namespace;
+use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, NETWORK_MTU, Subnet, bridge_name};
+use peer_network::table::Ingress;
+use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkFlags, LinkMessage};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, AsRawFd};
+use std::{fs, io};
+
+/// Name of the router's end of [`INGRESS_INTERFACE`]. Its other links are named like their bridges.
+pub const INGRESS_LINK: &str = "ingress";
+/// Replaces [`BRIDGE_PREFIX`] in the name of the bridge port that leads to the router.
+const PORT_PREFIX: &str = "pr-";
+/// The metric of a [`LocalRoute`]. It distinguishes them from the tunnel's and the kernel's routes.
+const ROUTE_METRIC: u32 = 7;
+const LOOPBACK_INDEX: u32 = 1;
+
+/// A route in the router for a single address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LocalRoute {
+    /// For a virtual IP. No packet takes it, but proxy ARP responds only for an address that is
+    /// routed to another link.
+    Loopback,
+    /// For the ingress address of a local task, through the node's address.
+    Host(Ipv4Addr),
+}
+
+/// The state of a link.
+#[derive(Default)]
+pub struct Link {
+    /// The interface index.
+    pub index: u32,
+    /// The number of bytes sent and received.
+    pub traffic: (u64, u64),
+    name: String,
+    alias: String,
+    bridge: Option<u32>,
+    is_up: bool,
+}
+
+impl From<LinkMessage> for Link {
+    fn from(message: LinkMessage) -> Self {
+        let is_up = message.header.flags.contains(LinkFlags::Up);
+        let mut link = Self { index: message.header.index, is_up, ..Self::default() };
+        for attribute in message.attributes {
+            match attribute {
+                LinkAttribute::IfName(name) => link.name = name,
+                LinkAttribute::IfAlias(alias) => link.alias = alias,
+                LinkAttribute::Controller(index) => link.bridge = Some(index),
+                LinkAttribute::Stats64(stats) => link.traffic = (stats.tx_bytes, stats.rx_bytes),
+                _ => {}
+            }
+        }
+        link
+    }
+}
+
+/// Returns the MAC address of the router's link with `address`. It is the same after every restart,
+/// so the containers' ARP entries stay valid.
+pub fn mac_address(address: Ipv4Addr) -> [u8; 6] {
+    let [a, b, c, d] = address.octets();
+    [0x02, 0x70, a, b, c, d]
+}
+
+/// A routing netlink connection to one namespace.
+struct Netlink(Handle);
+
+impl Netlink {
+    /// Connects to the calling thread's namespace.
+    fn open() -> io::Result<Self> {
+        let (connection, handle, _) = rtnetlink::new_connection()?;
+        tokio::spawn(connection);
+        Ok(Self(handle))
+    }
+
+    async fn find(&self, name: &str) -> io::Result<Option<Link>> {
+        let found = std::pin::pin!(self.0.link().get().match_name(name).execute()).try_next().await;
+        Ok(ignoring(Errno::NODEV, found)?.map(Link::from))
+    }
+
+    async fn get(&self, name: &str) -> io::Result<Link> {
+        self.find(name).await?.ok_or_else(|| io::Error::other(format!("link {name} has disappeared")))
+    }
+
+    async fn set(&self, link: rtnetlink::LinkMessageBuilder<LinkUnspec>) -> io::Result<()> {
+        self.0.link().set(link.build()).execute().await.map_err(to_io)
+    }
+
+    async fn delete(&self, link: &Link) -> io::Result<()> {
+        ignoring(Errno::NODEV, self.0.link().del(link.index).execute().await)
+    }
+
+    async fn add_address(&self, link: &Link, address: Ipv4Net) -> io::Result<()> {
+        let mut request = self.0.address().add(link.index, address.addr().into(), address.prefix_len());
+        // In a /31, the broadcast address would be the address of one end.
+        request.message_mut().attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+        ignoring(Errno::EXIST, request.execute().await)
+    }
+}
+
+fn to_io(error: rtnetlink::Error) -> io::Error {
+    match error {
+        rtnetlink::Error::NetlinkError(message) => message.to_io(),
+        other => io::Error::other(other.to_string()),
+    }
+}
+
+/// Treats the error `harmless` as success.
+fn ignoring<T: Default>(harmless: Errno, result: Result<T, rtnetlink::Error>) -> io::Result<T> {
+    match result.map_err(to_io) {
+        Err(error) if Errno::from_io_error(&error) == Some(harmless) => Ok(T::default()),
+        result => result,
+    }
+}
+
+/// Configures links and routes in the router and in the node's namespace.
+pub struct Links {
+    namespace: Namespace,
+    host: Netlink,
+    router: Netlink,
+}
+
+impl Links {
+    /// Connects to the caller's namespace and to the router's, and enables the loopback link there.
+    pub async fn open(namespace: Namespace) -> io::Result<Self> {
+        let router = namespace.run(Netlink::open)?;
+        router.set(LinkUnspec::new_with_index(LOOPBACK_INDEX).up()).await?;
+        Ok(Self { namespace, host: Netlink::open()?, router })
+    }
+
+    /// Returns the router's link with this name.
+    pub async fn find(&self, name: &str) -> io::Result<Option<Link>> {
+        self.router.find(name).await
+    }
+
+    /// Deletes the router's links to bridges and to the node, except those in `keep`.
+    pub async fn retain(&self, keep: &BTreeSet<String>) -> io::Result<()> {
+        let links = self.router.0.link().get().execute().map_ok(Link::from);
+        for link in links.try_collect::<Vec<_>>().await.map_err(to_io)? {
+            if (link.name.starts_with(BRIDGE_PREFIX) || link.name == INGRESS_LINK) && !keep.contains(&link.name) {
+                self.router.delete(&link).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the link to a network if necessary, and adds it to the network's bridge. Returns
+    /// false if the bridge does not exist.
+    pub async fn connect(&self, subnet: &Subnet) -> io::Result<bool> {
+        let name = bridge_name(subnet.network);
+        let address = Ipv4Net::new(subnet.router, subnet.prefix.prefix_len()).map_err(io::Error::other)?;
+        let port_name = name.replacen(BRIDGE_PREFIX, PORT_PREFIX, 1);
+        let (port, _) = self.ensure_pair(&name, &port_name, address, address.to_string()).await?;
+        let Some(bridge) = self.host.find(&name).await? else { return Ok(false) };
+        if port.bridge != Some(bridge.index) {
+            self.host.set(LinkUnspec::new_with_index(port.index).controller(bridge.index)).await?;
+        }
+        Ok(true)
+    }
+
+    /// Creates or repairs the link to the node. Returns true if it is new, and thus has no routes.
+    pub async fn connect_ingress(&self, ingress: Ingress) -> io::Result<bool> {
+        let Ingress { subnet, host, router } = ingress;
+        let [host_address, router_address] = [host, router].map(|address| Ipv4Net::new_assert(address, 31));
+        let alias = format!("{router} in {subnet}");
+        let (link, is_new) = self.ensure_pair(INGRESS_LINK, INGRESS_INTERFACE, router_address, alias).await?;
+        self.host.add_address(&link, host_address).await?;
+        let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(subnet.network(), subnet.prefix_len());
+        let route = route.output_interface(link.index).gateway(router).pref_source(host).build();
+        ignoring(Errno::EXIST, self.host.0.route().add(route).execute().await)?;
+        Ok(is_new)
+    }
+
+    /// Makes sure that a veth pair exists and is up. Returns the node's end, and true if it is new.
+    async fn ensure_pair(&self, inner: &str, outer: &str, address: Ipv4Net, alias: String) -> io::Result<(Link, bool)> {
+        let (link, is_new) = match (self.router.find(inner).await?, self.host.find(outer).await?) {
+            (Some(inner), Some(outer)) if inner.alias == alias => (outer, false),
+            (old_inner, old_outer) => {
+                // The node's end may belong to the namespace of an earlier router.
+                for (netlink, link) in [(&self.router, old_inner), (&self.host, old_outer)] {
+                    if let Some(link) = link {
+                        netlink.delete(&link).await?;
+                    }
+                }
+                (self.create_pair(inner, outer, address, alias).await?, true)
+            }
+        };
+        if !link.is_up {
+            self.host.set(LinkUnspec::new_with_index(link.index).up()).await?;
+        }
+        Ok((link, is_new))
+    }
+
+    async fn create_pair(&self, inner: &str, outer: &str, address: Ipv4Net, alias: String) -> io::Result<Link> {
+        let mut mac = mac_address(address.addr());
+        let peer = LinkUnspec::new_with_name(inner).mtu(NETWORK_MTU.into()).address(mac.to_vec());
+        let peer = InfoVeth::Peer(peer.setns_by_fd(self.namespace.as_fd().as_raw_fd()).build());
+        // A bridge without an address of its own takes the lowest address of its ports.
+        mac[0] = 0xfe;
+        let pair = LinkVeth::new(outer, inner).mtu(NETWORK_MTU.into()).address(mac.to_vec());
+        self.host.0.link().add(pair.set_info_data(InfoData::Veth(peer)).build()).execute().await.map_err(to_io)?;
+        // The file is missing if the kernel has no IPv6.
+        let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{outer}/disable_ipv6"), "1");
+        if inner != INGRESS_LINK {
+            let enable_proxy_arp = || {
+                fs::write(format!("/proc/sys/net/ipv4/neigh/{inner}/proxy_delay"), "0")?;
+                fs::write(format!("/proc/sys/net/ipv4/conf/{inner}/proxy_arp"), "1")
+            };
+            self.namespace.run(enable_proxy_arp).context("cannot enable proxy ARP")?;
+        }
+        let link = self.router.get(inner).await?;
+        self.router.add_address(&link, address).await?;
+        self.router.set(LinkUnspec::new_with_index(link.index).up().alias(alias)).await?;
+        self.host.get(outer).await
+    }
+
+    /// Adds or replaces the route to `address`, or deletes it.
+    pub async fn set_route(&self, address: Ipv4Addr, route: Option<LocalRoute>) -> io::Result<()> {
+        let message = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).priority(ROUTE_METRIC);
+        let message = match route {
+            Some(LocalRoute::Loopback) => message.output_interface(LOOPBACK_INDEX).scope(RouteScope::Link),
+            Some(LocalRoute::Host(host)) => message.gateway(host),
+            None => {
+                let request = self.router.0.route().del(message.scope(RouteScope::NoWhere).build());
+                return ignoring(Errno::SRCH, request.execute().await);
+            }
+        };
+        self.router.0.route().add(message.build()).replace().execute().await.map_err(to_io)
+    }
+
+    /// Returns the addresses that have a [`LocalRoute`].
+    pub async fn routed_addresses(&self) -> io::Result<Vec<Ipv4Addr>> {
+        let destination = |route: RouteMessage| {
+            let is_local = route.attributes.contains(&RouteAttribute::Priority(ROUTE_METRIC));
+            route.attributes.into_iter().find_map(|attribute| match attribute {
+                RouteAttribute::Destination(RouteAddress::Inet(address)) if is_local => Some(address),
+                _ => None,
+            })
+        };
+        let routes = self.router.0.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
+        routes.try_filter_map(|route| std::future::ready(Ok(destination(route)))).try_collect().await.map_err(to_io)
+    }
+}
+
+/// Deletes the router's links from the caller's namespace, and with them the node's route.
+pub async fn uninstall() -> io::Result<()> {
+    let host = Netlink::open()?;
+    for line in fs::read_to_string("/proc/thread-self/net/dev")?.lines() {
+        let name = line.split(':').next().unwrap_or_default().trim();
+        let is_port = name.strip_prefix(PORT_PREFIX).is_some_and(|id| id.len() == 12);
+        if (is_port || name == INGRESS_INTERFACE)
+            && let Some(link) = host.find(name).await?
+        {
+            host.delete(&link).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,213 @@
+//! The router's nftables rules.
+//!
+//! Table `guard` keeps networks apart. It is small, and is replaced whenever a network changes.
+//! Table `balance` translates virtual IPs. A change of a service changes only elements of its maps,
+//! so the cost does not depend on the number of services.
+
+use super::links::INGRESS_LINK;
+use peer_linux::conntrack::MARK;
+use peer_model::network::{BRIDGE_PREFIX, Subnet, bridge_name};
+use peer_network::NetworkTable;
+use peer_network::table::Ingress;
+use peer_tunnel::DEVICE as TUNNEL;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+/// How long a new backend may refuse connections without failing them, in seconds.
+const STARTUP_GRACE_S: u32 = 30;
+
+/// Returns the script that replaces table `guard`.
+///
+/// A packet passes only if its source, its destination and its link belong to one network. Every
+/// node has the same gateway and router addresses, so those are never used between nodes.
+pub fn guard<'a>(networks: impl Iterator<Item = &'a Subnet>, ingress: Option<Ingress>) -> String {
+    let (mut chains, mut dispatch) = (String::new(), Vec::new());
+    for Subnet { network, prefix, gateway, router, .. } in networks {
+        let link = bridge_name(*network);
+        dispatch.push(format!("{prefix} : goto {link}"));
+        chains += &format!(
+            r#"
+    chain {link} {{
+        ip saddr != {prefix} drop
+        ip saddr {gateway} drop
+        iifname "{link}" accept
+        iifname "{TUNNEL}" ip daddr != {gateway} ip daddr != {router} accept
+        drop
+    }}"#
+        );
+    }
+    if let Some(Ingress { subnet, .. }) = ingress {
+        dispatch.push(format!("{subnet} : goto published"));
+        // The nodes at both ends track these connections already.
+        chains += &format!(
+            r#"
+    chain published {{
+        ip saddr {subnet} iifname {{ "{INGRESS_LINK}", "{TUNNEL}" }} notrack accept
+        drop
+    }}"#
+        );
+    }
+    let dispatch =
+        if dispatch.is_empty() { String::new() } else { format!("ip daddr vmap {{ {} }}", dispatch.join(", ")) };
+    format!(
+        r#"add table ip guard
+delete table ip guard
+table ip guard {{{chains}
+    chain prerouting {{
+        type filter hook prerouting priority raw; policy drop;
+        {dispatch}
+        iifname "lo" accept
+    }}
+    chain input {{
+        type filter hook input priority filter; policy drop;
+        iifname "{BRIDGE_PREFIX}*" meta l4proto {{ tcp, udp }} th dport 53 accept
+        meta l4proto icmp accept
+    }}
+    chain forward {{
+        type filter hook forward priority mangle;
+        iifname . oifname {{ "{TUNNEL}" . "{TUNNEL}", "{INGRESS_LINK}" . "{INGRESS_LINK}" }} drop
+        oifname "lo" drop
+        ct state new ct mark set {MARK:#x}
+        tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
+    }}
+}}
+"#
+    )
+}
+
+/// A change of one virtual IP. A list of `None` means that the virtual IP does not exist.
+pub struct VirtualIpChange<'a> {
+    /// The virtual IP.
+    pub address: Ipv4Addr,
+    /// The installed backends, sorted.
+    pub old: Option<&'a [Ipv4Addr]>,
+    /// The new backends, sorted.
+    pub new: Option<&'a [Ipv4Addr]>,
+}
+
+impl VirtualIpChange<'_> {
+    /// Iterates over the backends that are new.
+    pub fn added(&self) -> impl Iterator<Item = Ipv4Addr> {
+        missing_from(self.old, self.new)
+    }
+
+    /// Iterates over the backends that are gone.
+    pub fn removed(&self) -> impl Iterator<Item = Ipv4Addr> {
+        missing_from(self.new, self.old)
+    }
+}
+
+fn missing_from(sorted: Option<&[Ipv4Addr]>, all: Option<&[Ipv4Addr]>) -> impl Iterator<Item = Ipv4Addr> {
+    all.into_iter().flatten().copied().filter(move |ip| sorted.unwrap_or_default().binary_search(ip).is_err())
+}
+
+/// Generates the scripts for table `balance`.
+///
+/// Map `services` sends a virtual IP with N backends to chain `pickN`. That chain draws a number
+/// below N, and looks up the backend in map `backends`.
+#[derive(Default)]
+pub struct Balancer {
+    /// The N for which a chain exists.
+    chains: BTreeSet<usize>,
+}
+
+impl Balancer {
+    /// Returns the script that replaces the table, and the state after it has run.
+    pub fn replace(table: &NetworkTable) -> (Self, String) {
+        // Chain `refused` drops a new backend's reset in response to a SYN. The kernel has already
+        // deleted the connection's entry, so the client's retransmission is balanced again.
+        //
+        // A backend on the client's own bridge would reply to the client directly, which bypasses
+        // the translation. Chain `postrouting` makes it reply to the router.
+        let base = format!(
+            r#"add table ip balance
+delete table ip balance
+table ip balance {{
+    map services {{ type ipv4_addr : verdict; }}
+    set starting {{ type ipv4_addr; timeout {STARTUP_GRACE_S}s; }}
+    chain prerouting {{
+        type nat hook prerouting priority dstnat;
+        ip daddr vmap @services
+    }}
+    chain refused {{
+        type filter hook prerouting priority mangle;
+        tcp flags & (syn | rst | ack) == (rst | ack) tcp sequence 0 ct status dnat ip saddr @starting drop
+    }}
+    chain postrouting {{
+        type nat hook postrouting priority srcnat;
+        ct status dnat oifname != "{TUNNEL}" masquerade
+    }}
+}}
+"#
+        );
+        let mut balancer = Self::default();
+        let all = table.virtual_ips().map(|(address, new)| VirtualIpChange { address, old: None, new: Some(new) });
+        let script = base + &balancer.update(&all.collect::<Vec<_>>());
+        (balancer, script)
+    }
+
+    /// Returns the script that applies `changes`. It is empty if there is nothing to do.
+    pub fn update(&mut self, changes: &[VirtualIpChange<'_>]) -> String {
+        let (mut services, mut backends) = (ElementChanges::default(), ElementChanges::default());
+        let (mut starting, mut chains) = (ElementChanges::default(), String::new());
+        for change in changes {
+            let VirtualIpChange { address, old, new } = *change;
+            let (old_count, new_count) = (old.map(<[_]>::len), new.map(<[_]>::len));
+            if old_count != new_count {
+                services.deleted.extend(old_count.map(|_| address.to_string()));
+                // Without backends, the client retransmits its SYN until there is one.
+                services.added.extend(new_count.map(|count| match count {
+                    0 => format!("{address} : drop"),
+                    _ => format!("{address} : goto pick{count}"),
+                }));
+            }
+            if let Some(count) = new_count.filter(|count| *count > 0 && self.chains.insert(*count)) {
+                // The lookup fails for a packet that arrives in the middle of an update.
+                chains += &format!(
+                    "chain pick{count} {{ dnat to ip daddr . numgen random mod {count} map @backends; drop; }}\n"
+                );
+            }
+            for index in 0..old_count.max(new_count).unwrap_or(0) {
+                let [before, after] = [old, new].map(|list| list?.get(index));
+                if before != after {
+                    backends.deleted.extend(before.map(|_| format!("{address} . {index}")));
+                    backends.added.extend(after.map(|backend| format!("{address} . {index} : {backend}")));
+                }
+            }
+            if old.is_some() && new_count > Some(1) {
+                starting.added.extend(change.added().map(|backend| backend.to_string()));
+            }
+        }
+        let elements = backends.render("backends") + &services.render("services") + &starting.render("starting");
+        if elements.is_empty() {
+            return elements;
+        }
+        // Each script declares the map, so that `nft` need not restore its key type from the kernel.
+        let map = "map backends { typeof ip daddr . numgen random mod 2 : ip daddr; }";
+        format!("table ip balance {{\n{map}\n{chains}}}\n{elements}")
+    }
+}
+
+/// Changes of one set or map.
+#[derive(Default)]
+struct ElementChanges {
+    deleted: Vec<String>,
+    added: Vec<String>,
+}
+
+impl ElementChanges {
+    fn render(&self, set: &str) -> String {
+        let commands =
+            [("delete", &self.deleted), ("add", &self.added)].into_iter().filter(|(_, list)| !list.is_empty());
+        commands.map(|(verb, list)| format!("{verb} element ip balance {set} {{ {} }}\n", list.join(", "))).collect()
+    }
+}
+
+/// Returns a script that uses every feature that the router needs.
+pub fn sample() -> String {
+    let address = Ipv4Addr::new(192, 0, 2, 1);
+    let ingress = Ingress { subnet: address.into(), host: address, router: address };
+    let (mut balancer, base) = Balancer::replace(&NetworkTable::default());
+    let service = balancer.update(&[VirtualIpChange { address, old: None, new: Some(&[address]) }]);
+    guard(std::iter::empty(), Some(ingress)) + &base + &service
+}

@@ -1,0 +1,194 @@
+//! The agent's task that keeps a network daemon running and up to date.
+//!
+//! It keeps a replica of the table and all unanswered requests, and sends them again to each new
+//! daemon. Until the agent's first update there is no replica, and the daemon keeps its own table.
+
+use crate::client::Command;
+use crate::process::{Greeting, Process, Resources, Settings};
+use crate::protocol::{Call, Connection, Reply, Report, Request};
+use crate::{Context, RouterConfig, RouterHandle, Unavailable, host, router};
+use peer_model::ids::TaskId;
+use peer_network::{NetworkEvent, NetworkTable};
+use peer_runtime::clock::aligned_interval;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// The daemon is replaced after this many pings without a response. Counting pings instead of time
+/// keeps a pause of the whole machine from having that effect.
+const MAX_UNANSWERED_PINGS: u32 = 5;
+/// The minimum time between two starts of the daemon.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Implements [`RouterHandle::start`]. `args` make this process's executable run the daemon.
+pub async fn start(
+    config: RouterConfig,
+    args: &'static [&'static str],
+    events: mpsc::Sender<NetworkEvent>,
+    stop: CancellationToken,
+) -> Result<RouterHandle, Unavailable> {
+    let data_dir = config.data_dir.clone();
+    let (settings, Greeting { process, stream, resources, .. }) = match adopt_or_spawn(config, args).await {
+        Ok(started) => started,
+        Err(reason) => {
+            crate::uninstall(&data_dir).await;
+            return Err(reason);
+        }
+    };
+    let (commands, queue) = mpsc::unbounded_channel();
+    let public_key = peer_tunnel::PrivateKey(settings.private_key).public_key();
+    let (routes, stop) = (host::routes().unwrap_or_default().into(), stop.child_token());
+    let supervisor = Supervisor { settings, args, resources, events, state: Replica::default(), queue };
+    tokio::spawn(stop.clone().run_until_cancelled_owned(supervisor.run(process, stream)));
+    Ok(RouterHandle { commands, public_key, routes, data_dir: data_dir.into(), stop })
+}
+
+async fn adopt_or_spawn(config: RouterConfig, args: &[&str]) -> Result<(Settings, Greeting), Unavailable> {
+    let running = Process::connect(&config.data_dir).await;
+    if running.is_none() {
+        router::check_support().await?;
+    }
+    let settings = Settings::load(config)?;
+    let resources = match running {
+        Some(greeting) if greeting.identity == settings.identity => return Ok((settings, greeting)),
+        Some(Greeting { process, resources, .. }) => {
+            tracing::info!("replacing the network daemon, because its version or its settings differ");
+            process.kill().await;
+            resources
+        }
+        None => Resources::create().await?,
+    };
+    let greeting = Process::spawn(args, &settings, &resources).await.context("cannot start the network daemon")?;
+    Ok((settings, greeting))
+}
+
+/// What a new daemon must receive.
+#[derive(Default)]
+struct Replica {
+    /// The table and its version.
+    table: Option<(u64, NetworkTable)>,
+    drains: BTreeMap<TaskId, Vec<Ipv4Addr>>,
+    calls: BTreeMap<u64, (Call, oneshot::Sender<Reply>)>,
+    last_call: u64,
+}
+
+impl Replica {
+    /// Records `command`, and returns the request that passes it to the current daemon.
+    fn record(&mut self, command: Command) -> Request {
+        match command {
+            Command::Update { version, changes } => {
+                let is_first = self.table.is_none();
+                let (current, table) = self.table.get_or_insert_default();
+                *current = version;
+                for change in &changes {
+                    table.apply(change.clone());
+                }
+                if is_first {
+                    Request::Replace { version, table: Box::new(table.clone()) }
+                } else {
+                    Request::Update { version, changes }
+                }
+            }
+            Command::AwaitDrained { task, addresses } => {
+                self.drains.insert(task, addresses.clone());
+                Request::AwaitDrained { task, addresses }
+            }
+            Command::Call(call, reply) => {
+                self.calls.retain(|_, (_, reply)| !reply.is_closed());
+                self.last_call += 1;
+                self.calls.insert(self.last_call, (call, reply));
+                Request::Call { id: self.last_call, call }
+            }
+        }
+    }
+
+    /// Returns the requests that bring a new daemon up to date.
+    fn replay(&self) -> impl Iterator<Item = Request> {
+        let table = self.table.clone().map(|(version, table)| Request::Replace { version, table: Box::new(table) });
+        let drains = self.drains.clone().into_iter().map(|(task, addresses)| Request::AwaitDrained { task, addresses });
+        let calls = self.calls.iter().map(|(id, (call, _))| Request::Call { id: *id, call: *call });
+        table.into_iter().chain(drains).chain(calls)
+    }
+}
+
+struct Supervisor {
+    settings: Settings,
+    args: &'static [&'static str],
+    resources: Resources,
+    events: mpsc::Sender<NetworkEvent>,
+    state: Replica,
+    /// The last field, so that it closes after the resources are released.
+    queue: mpsc::UnboundedReceiver<Command>,
+}
+
+impl Supervisor {
+    async fn run(mut self, mut process: Process, mut stream: UnixStream) {
+        let mut next_start = Instant::now();
+        while let Some(problem) = self.serve(Connection::new(stream)).await {
+            tracing::warn!("the network daemon {problem}; starting a new one");
+            process.kill().await;
+            Greeting { process, stream, .. } = loop {
+                sleep_until(next_start).await;
+                next_start = Instant::now() + RESTART_INTERVAL;
+                match Process::spawn(self.args, &self.settings, &self.resources).await {
+                    Ok(greeting) => break greeting,
+                    Err(error) => {
+                        let failure = format!("cannot start the network daemon: {error}");
+                        let _ = self.events.send(NetworkEvent::Failure(Some(failure))).await;
+                    }
+                }
+                while let Ok(command) = self.queue.try_recv() {
+                    self.state.record(command);
+                }
+            };
+        }
+    }
+
+    /// Exchanges messages with one daemon. Returns how it failed, or `None` if no handle is left.
+    async fn serve(&mut self, mut connection: Connection<Request, Report>) -> Option<&'static str> {
+        // A failed connection also closes `incoming`.
+        let send = |request| drop(connection.outgoing.send(request));
+        self.state.replay().for_each(send);
+        let (mut ping, mut unanswered_pings) = (aligned_interval(PING_INTERVAL), 0);
+        loop {
+            tokio::select! {
+                command = self.queue.recv() => send(self.state.record(command?)),
+                report = connection.incoming.recv() => {
+                    let Some(report) = report else { return Some("has exited") };
+                    unanswered_pings = 0;
+                    self.handle(report).await;
+                }
+                _ = ping.tick() => {
+                    if unanswered_pings == MAX_UNANSWERED_PINGS {
+                        return Some("does not respond");
+                    }
+                    unanswered_pings += 1;
+                    send(Request::Ping);
+                }
+            }
+        }
+    }
+
+    async fn handle(&mut self, report: Report) {
+        match report {
+            Report::Event(event) => {
+                if let NetworkEvent::Drained { task } = &event {
+                    self.state.drains.remove(task);
+                }
+                let _ = self.events.send(event).await;
+            }
+            Report::Reply { id, reply } => {
+                if let Some((_, caller)) = self.state.calls.remove(&id) {
+                    let _ = caller.send(reply);
+                }
+            }
+            Report::Warning(line) => tracing::warn!("network daemon: {line}"),
+            Report::Pong => {}
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! Tests of the daemon and its client in network namespaces. They need root, `ip` and `nft`.
+
+mod fixture;
+
+use crate::Unavailable;
+use fixture::*;
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::network::bridge_name;
+use peer_network::table::{Name, Target, Transport};
+use peer_network::{Change, NetworkEvent};
+use rustix::process::Signal;
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+/// Makes the test executable run as a daemon. The last argument is a filter that matches no test.
+const DAEMON_ARGS: &[&str] = &["--exact", "--nocapture", "tests::daemon_without_agent_refuses_to_run", "as-daemon"];
+
+/// This test is also the entry point of the daemons that the other tests start.
+#[test]
+fn daemon_without_agent_refuses_to_run() {
+    if std::env::args().any(|arg| arg == "as-daemon") {
+        return crate::run_daemon().unwrap();
+    }
+    let output = std::process::Command::new("/proc/self/exe").args(DAEMON_ARGS).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("only the agent can start"), "{output:?}");
+}
+
+/// Starts a container with a server on `node`, and routes its address on `other`.
+fn add_server(node: &mut Node, other: &mut Node, ip: Ipv4Addr) -> Container {
+    other.apply([address(ip, Target::Node(node.id))]);
+    node.add_container(ip).serve()
+}
+
+fn name(text: &str, addresses: &[Ipv4Addr]) -> Change {
+    Change::Name(Name::new(network_id(1), text), Some(addresses.to_vec()))
+}
+
+#[test]
+fn traffic_between_nodes_keeps_its_source_on_both_transports() {
+    if must_skip() {
+        return;
+    }
+    let [mut a, mut b] = Node::pair(Transport::WireGuard);
+    let (one, two) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
+    for (transport, kind) in [(Transport::WireGuard, "wireguard"), (Transport::Vxlan, "vxlan")] {
+        a.apply([Change::Transport(Some(transport))]);
+        b.apply([Change::Transport(Some(transport))]);
+        assert_eq!(one.get(two.ip), "10.1.0.20 from 10.1.0.10");
+        assert_eq!(two.get(one.ip), "10.1.0.10 from 10.1.0.20");
+        let router = a.router();
+        let (stats, probes) = a.run(async move { (router.stats().await.unwrap(), router.probe().await.unwrap()) });
+        assert!(stats.tunnel.starts_with(kind) && stats.sent_bytes > 5_000, "{stats:?}");
+        assert!(probes[&b.id].round_trip.is_some(), "{probes:?}");
+    }
+
+    // A local address stands in for the routing mesh's translation.
+    let task = ip(INGRESS, 50);
+    a.apply([address(task, Target::Node(b.id))]);
+    b.apply([address(task, Target::Host)]);
+    sh(&b.namespace, &format!("ip address add {task} dev lo"));
+    Container { namespace: b.namespace.clone(), ip: task }.serve();
+    let host = Container { namespace: a.namespace.clone(), ip: a.ingress.host };
+    assert_eq!(host.get(task), "10.0.0.50 from 10.0.0.2");
+}
+
+#[test]
+fn address_that_moves_to_another_node_is_announced() {
+    if must_skip() {
+        return;
+    }
+    let [mut a, mut b] = Node::pair(Transport::Vxlan);
+    let (client, old) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
+    client.get(old.ip);
+    sh(&old.namespace, "ip link delete eth0");
+    let new = add_server(&mut b, &mut a, old.ip);
+    assert!(sh(&client.namespace, "ip neighbour show 10.1.0.11").contains("02:70:0a:01:00:02"));
+    assert_eq!(client.get(new.ip), "10.1.0.11 from 10.1.0.10");
+}
+
+#[test]
+fn virtual_ip_balances_over_its_current_backends() {
+    if must_skip() {
+        return;
+    }
+    let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
+    let (client, local) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
+    let remote = add_server(&mut b, &mut a, ip(1, 20));
+    let responses = || Vec::from_iter((0..60).map(|_| client.get(service)).collect::<BTreeSet<_>>());
+
+    a.apply([address(service, Target::Virtual(Vec::new()))]);
+    assert_eq!(client.connect(service, SILENCE).unwrap_err().kind(), ErrorKind::TimedOut);
+    a.apply([address(service, Target::Virtual(vec![client.ip, local.ip, remote.ip]))]);
+    assert_eq!(responses(), ["10.1.0.10 from 10.1.0.2", "10.1.0.11 from 10.1.0.2", "10.1.0.20 from 10.1.0.10"]);
+    a.apply([address(service, Target::Virtual(vec![remote.ip]))]);
+    assert_eq!(responses(), ["10.1.0.20 from 10.1.0.10"]);
+
+    // A UDP flow leaves a removed backend.
+    let flow = client.udp(client.ip, 0, SILENCE);
+    let is_served_by = |backend: &[u8]| {
+        let mut response = [0; 64];
+        flow.send_to(b"\n", (service, PORT)).unwrap();
+        flow.recv(&mut response).is_ok() && response.starts_with(backend)
+    };
+    wait_until("the flow has a backend", || is_served_by(b"10.1.0.20"));
+    a.apply([address(service, Target::Virtual(vec![local.ip]))]);
+    wait_until("the flow has moved", || is_served_by(b"10.1.0.11"));
+
+    a.apply([Change::Address(service.into(), None)]);
+    assert!(client.connect(service, SILENCE).is_err());
+}
+
+#[test]
+fn new_backend_that_is_not_listening_refuses_no_connection() {
+    if must_skip() {
+        return;
+    }
+    let (mut node, service) = (Node::new(1), ip(1, 100));
+    node.add_network(1);
+    let (client, starting) = (node.add_container(ip(1, 10)), node.add_container(ip(1, 20)));
+    let ready: Vec<Ipv4Addr> = (11..14).map(|host| node.add_container(ip(1, host)).serve().ip).collect();
+    node.apply([address(service, Target::Virtual(vec![starting.ip]))]);
+    assert_eq!(client.connect(service, DEADLINE).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    node.apply([address(service, Target::Virtual(ready.clone()))]);
+    node.apply([address(service, Target::Virtual([&ready[..], &[starting.ip]].concat()))]);
+    // Each retransmission takes a second, so an attempt that reaches the new backend times out.
+    let errors = (0..200).filter_map(|_| client.connect(service, SILENCE).err());
+    assert_eq!(errors.map(|error| error.kind()).next(), Some(ErrorKind::TimedOut));
+    std::thread::scope(|scope| (0..10).for_each(|_| drop(scope.spawn(|| client.get(service)))));
+}
+
+#[test]
+fn networks_are_isolated_even_from_forged_sources() {
+    if must_skip() {
+        return;
+    }
+    let [mut a, mut b] = Node::pair(Transport::Vxlan);
+    let (member, intruder) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(2, 10)));
+    let (local, remote) = (add_server(&mut a, &mut b, ip(1, 11)), add_server(&mut b, &mut a, ip(1, 20)));
+    a.apply([address(ip(1, 100), Target::Virtual(vec![remote.ip]))]);
+    sh(&intruder.namespace, "ip route add default via 10.2.0.2");
+    let hosts = [&a, &b].map(|node| Container { namespace: node.namespace.clone(), ip: node.ingress.host });
+    let victims = [&local, &remote, &hosts[0], &hosts[1]].map(|victim| victim.udp(victim.ip, 9, SILENCE));
+
+    for source in [intruder.ip, member.ip, ip(2, 1), a.ingress.host, ip(INGRESS, 50)] {
+        let socket = intruder.udp(source, 0, SILENCE);
+        for destination in [local.ip, remote.ip, ip(1, 100), hosts[0].ip, hosts[1].ip] {
+            socket.send_to(b"intruder", (destination, 9)).unwrap();
+        }
+    }
+    // The node forwards packets of other networks with its gateway address as their source.
+    hosts[0].udp(ip(1, 1), 0, SILENCE).send_to(b"gateway", (remote.ip, 9)).unwrap();
+    // Nothing listens on this port of the router, so an accepted SYN would be refused.
+    assert_eq!(member.connect(ip(1, 2), SILENCE).unwrap_err().kind(), ErrorKind::TimedOut);
+    for victim in &victims {
+        assert!(victim.recv_from(&mut [0; 16]).is_err(), "{victim:?} received a packet");
+    }
+    wait_until("a member's packet arrives", || {
+        member.udp(member.ip, 0, SILENCE).send_to(b"member", (ip(1, 100), 9)).unwrap();
+        victims[1].recv(&mut [0; 16]).is_ok()
+    });
+}
+
+#[test]
+fn drain_waits_for_dns_answers_and_active_connections() {
+    if must_skip() {
+        return;
+    }
+    let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
+    let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
+    a.apply([address(service, Target::Virtual(vec![server.ip])), name("tasks.web", &[server.ip])]);
+    let connection = client.connect(service, DEADLINE).unwrap();
+    let resolved_at = Instant::now();
+    assert_eq!(client.resolve("tasks.web"), ["10.1.0.20"]);
+    a.apply([address(service, Target::Virtual(Vec::new())), name("tasks.web", &[])]);
+    assert!(resolved_at.elapsed() >= peer_network::dns::TTL);
+
+    let task = TaskId::from_u128(1);
+    request(&connection);
+    b.router().await_drained(task, vec![server.ip]);
+    for _ in 0..3 {
+        assert!(!b.receives(&NetworkEvent::Drained { task }, SILENCE));
+        assert_eq!(request(&connection), "10.1.0.20 from 10.1.0.10");
+    }
+    // A new daemon continues the drain.
+    b.signal_daemon(Signal::KILL);
+    drop(connection);
+    b.expect(&NetworkEvent::Drained { task });
+}
+
+#[test]
+fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
+    if must_skip() {
+        return;
+    }
+    let ([mut a, mut b], service) = (Node::pair(Transport::WireGuard), ip(1, 100));
+    let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
+    a.apply([address(service, Target::Virtual(vec![server.ip])), name("web", &[service]), name("old", &[service])]);
+    let connection = client.connect(service, DEADLINE).unwrap();
+    let (is_done, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let expect_progress = || {
+        let start = rounds.load(Ordering::Relaxed);
+        wait_until("the client makes progress", || rounds.load(Ordering::Relaxed) > start + 3);
+    };
+    let mut restart = || {
+        let (key, daemon) = (a.router().public_key(), a.daemon());
+        a.stop_agent();
+        expect_progress();
+        a.start_agent();
+        expect_progress();
+        assert_eq!(client.resolve("old").len(), 1, "the table is kept until the first update");
+        a.table.apply(Change::Name(Name::new(network_id(1), "old"), None));
+        a.resend_table();
+        assert_eq!(client.resolve("old").len(), 0);
+        assert_eq!((a.router().public_key(), a.daemon()), (key, daemon));
+
+        for signal in [Signal::KILL, Signal::STOP] {
+            let daemon = a.daemon();
+            a.signal_daemon(signal);
+            expect_progress();
+            assert_ne!(a.daemon(), daemon);
+        }
+
+        // The data directory's path is a setting, so this agent replaces the daemon.
+        let (daemon, moved) = (a.daemon(), a.data_dir.with_file_name("moved"));
+        a.stop_agent();
+        std::fs::rename(&a.data_dir, &moved).unwrap();
+        std::os::unix::fs::symlink(&moved, std::mem::replace(&mut a.data_dir, moved.clone())).unwrap();
+        a.start_agent();
+        a.resend_table();
+        expect_progress();
+        assert_ne!(a.daemon(), daemon);
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                assert_eq!(client.resolve("web"), ["10.1.0.100"]);
+                assert_eq!(client.get(service), request(&connection));
+                rounds.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(&mut restart));
+        is_done.store(true, Ordering::Relaxed);
+        result.unwrap();
+    });
+}
+
+#[test]
+fn changes_on_the_node_are_repaired_and_reported() {
+    if must_skip() {
+        return;
+    }
+    let mut node = Node::new(1);
+    node.apply([Change::Ingress(Some(node.ingress)), name("web", &[ip(1, 100)])]);
+    node.add_network(1);
+    sh(&node.namespace, &format!("ip link delete {}; ip link delete peer-ingress", bridge_name(network_id(1))));
+    node.create_bridge(1);
+    wait_until("the links are repaired", || {
+        sh(&node.namespace, "ip link").contains("master pb-") && node.kernel_state().contains("via 10.0.0.3")
+    });
+    assert_eq!(node.add_container(ip(1, 10)).resolve("web"), ["10.1.0.100"]);
+
+    sh(&node.namespace, "ip route add 172.30.0.0/16 dev lo");
+    node.expect(&NetworkEvent::Routes(vec!["172.30.0.0/16".parse().unwrap()]));
+    node.apply([Change::Network(network_id(1), None)]);
+    assert!(!node.kernel_state().contains("pr-"));
+}
+
+#[test]
+fn uninstall_and_deleted_data_directory_leave_nothing() {
+    if must_skip() {
+        return;
+    }
+    let mut node = Node::new(1);
+    node.create_bridge(1);
+    let before = node.kernel_state();
+    let network = Change::Network(network_id(1), Some(subnet(1)));
+    node.apply([Change::Transport(Some(Transport::WireGuard)), Change::Ingress(Some(node.ingress)), network]);
+    assert_ne!(node.kernel_state(), before);
+    for file in std::fs::read_dir(&node.data_dir).unwrap() {
+        assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    }
+    let other = tempfile::tempdir().unwrap();
+    assert!(matches!(node.try_start(other.path().to_owned()), Err(Unavailable::InUse)));
+
+    let key = node.router().public_key();
+    node.stop_agent();
+    node.id = NodeId::from_u128(9);
+    node.start_agent();
+    node.resend_table();
+    assert_ne!(node.router().public_key(), key);
+
+    let router = node.router();
+    node.run(async move { router.uninstall().await });
+    assert_eq!((node.kernel_state(), node.daemon()), (before.clone(), None));
+    assert_eq!(std::fs::read_dir(&node.data_dir).unwrap().count(), 0);
+
+    node.start_agent();
+    node.resend_table();
+    node.stop_agent();
+    std::fs::remove_dir_all(&node.data_dir).unwrap();
+    wait_until("the daemon has exited", || node.daemon().is_none());
+    assert_eq!(node.kernel_state(), before);
+}
+
+#[test]
+#[ignore = "benchmark"]
+fn benchmark_5000_services_and_200_networks() {
+    if must_skip() {
+        return;
+    }
+    let [mut a, b] = Node::pair(Transport::Vxlan);
+    let mut measure = |what: &str, changes: Vec<Change>| -> Duration {
+        let started = Instant::now();
+        a.apply(changes);
+        println!("{what}: {:?}", started.elapsed());
+        started.elapsed()
+    };
+    let nth = |index: u32| Ipv4Addr::from(u32::from(ip(1, 10)) + index);
+    let service =
+        |n: u32, tasks: u32| address(nth(n * 11), Target::Virtual((1..=tasks).map(|i| nth(n * 11 + i)).collect()));
+    let tasks = (0..55_000).filter(|index| index % 11 != 0).map(|index| address(nth(index), Target::Node(b.id)));
+    measure("50,000 remote tasks", tasks.collect());
+    let load = measure("5,000 services", (0..5_000).map(|n| service(n, 10)).collect());
+    let change = (0..5).map(|n| measure("one backend removed", vec![service(n, 9)])).min().unwrap();
+    measure("198 more networks", (3..=200).map(|n| Change::Network(network_id(n), Some(subnet(n)))).collect());
+    assert!(change < load / 5, "a change must not reload all services");
+}
