@@ -270,9 +270,16 @@ impl Net {
         let server = server_config(&identity, &banned, &timing)?;
         let listen_error = |error| NetError::Listen { addr: listen, error };
         let socket = bind(listen).map_err(listen_error)?;
+        #[cfg(target_os = "linux")]
+        let same_socket = socket.try_clone().map_err(listen_error)?;
         let endpoint =
             Endpoint::new(quic_config::endpoint(&identity), Some(server), socket, Arc::new(timers::LowWakeupRuntime))
                 .map_err(listen_error)?;
+        // quinn turns on receive offload. The kernel would then merge QUIC datagrams with those of
+        // the tunnel, which shares the port, and deliver each batch to only one of the two sockets.
+        // The call fails only on kernels without that offload.
+        #[cfg(target_os = "linux")]
+        let _ = nix::sys::socket::setsockopt(&same_socket, nix::sys::socket::sockopt::UdpGroSegment, &false);
         let (events, receiver) = mpsc::channel(MAX_EVENTS);
         let (link_event_sender, link_events) = mpsc::unbounded_channel();
         let state = Arc::new(NetState::new(NetStateParams {

@@ -93,6 +93,8 @@ pub fn endpoint(identity: &Identity) -> EndpointConfig {
     let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret.finish().as_ref());
     let mut config = EndpointConfig::new(Arc::new(key));
     config.cid_generator(|| Box::new(RandomConnectionIds));
+    // The tunnel shares the port. Only the fixed bit distinguishes QUIC packets from its packets.
+    config.grease_quic_bit(false);
     config
 }
 
