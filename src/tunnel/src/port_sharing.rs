@@ -9,15 +9,24 @@ use crate::vxlan::VNI;
 use peer_linux::namespace::Namespace;
 use peer_linux::netlink::Netlink;
 use peer_linux::tool::{self, ToolError};
+use peer_model::network::NETWORK_MTU;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 
 const TABLE: &str = "inet peer-tunnel";
+/// The maximum size of a WireGuard datagram, which has a header and a tag of 16 bytes each.
+pub const MAX_DATAGRAM_BYTES: usize = NETWORK_MTU as usize + 32;
+const UDP_HEADER_BYTES: usize = 8;
 
 /// Returns the rules that map `shared_port` to WireGuard's `private_port`.
+///
+/// An outgoing packet above [`MAX_DATAGRAM_BYTES`] is a batch, whose checksums are computed when it
+/// is segmented. `udp sport set` would corrupt them if the network card has no checksum offload, so
+/// a batch's port is set as raw bytes.
 pub fn wireguard_rules(shared_port: u16, private_port: u16) -> String {
     let is_wireguard = "@th,64,32 { 0x01000000, 0x02000000, 0x03000000, 0x04000000 }";
+    let max_length = UDP_HEADER_BYTES + MAX_DATAGRAM_BYTES;
     format!(
         "chain input {{
             type filter hook input priority 200
@@ -26,6 +35,7 @@ pub fn wireguard_rules(shared_port: u16, private_port: u16) -> String {
         }}
         chain output {{
             type filter hook output priority raw
+            udp sport {private_port} udp length > {max_length} {is_wireguard} @th,0,16 set {shared_port} accept
             udp sport {private_port} {is_wireguard} udp sport set {shared_port}
         }}"
     )

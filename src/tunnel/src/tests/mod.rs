@@ -9,9 +9,9 @@ use crate::TunnelChanges;
 use ipnet::Ipv4Net;
 use peer_linux::namespace::Namespace;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
-use testbed::{DEADLINE, Kind, Lan, Node, adding, bind, connect, deliver, path, receive, sh};
+use testbed::{DEADLINE, Kind, Lan, Node, adding, bind, connect, deliver, path, receive, sh, skip};
 
 /// Defines a module that runs each scenario with two kinds of node.
 macro_rules! suite {
@@ -41,7 +41,13 @@ suite!(
     userspace,
     [Kind::Userspace; 2],
     cfg(test),
-    [forged_source_is_dropped, peer_behind_nat_is_reached, ipv6_underlay_works, large_table_is_adopted]
+    [
+        forged_source_is_dropped,
+        peer_behind_nat_is_reached,
+        ipv6_underlay_works,
+        large_table_is_adopted,
+        tcp_stream_arrives_without_checksum_offload
+    ]
 );
 suite!(
     kernel,
@@ -66,9 +72,23 @@ fn send(from: &UdpSocket, to: &UdpSocket) {
 }
 
 fn tcp_stream_arrives_intact(lan: &Lan, kinds: [Kind; 2]) {
-    let [a, b] = lan.add_cluster(kinds);
+    transfer_streams(&lan.add_cluster(kinds));
+}
+
+fn tcp_stream_arrives_without_checksum_offload(lan: &Lan, kinds: [Kind; 2]) {
+    if sh(&lan.0, "command -v ethtool || true").is_empty() {
+        return skip("ethtool is not installed");
+    }
+    let nodes = lan.add_cluster(kinds);
+    for node in &nodes {
+        sh(&node.host, "ethtool -K eth0 tx off rx off");
+    }
+    transfer_streams(&nodes);
+}
+
+fn transfer_streams([a, b]: &[Node; 2]) {
     let data: Vec<u8> = (0..4_000_000u32).map(|i| (i % 251) as u8).collect();
-    for (from, to) in [(&a, &b), (&b, &a)] {
+    for (from, to) in [(a, b), (b, a)] {
         let listener = to.router.run(|| TcpListener::bind((to.address(), 0))).unwrap();
         let mut client = from.router.run(|| TcpStream::connect_timeout(&listener.local_addr()?, DEADLINE)).unwrap();
         let (mut server, source) = listener.accept().unwrap();
@@ -77,7 +97,12 @@ fn tcp_stream_arrives_intact(lan: &Lan, kinds: [Kind; 2]) {
         server.set_read_timeout(Some(DEADLINE)).unwrap();
         let mut received = vec![0; data.len()];
         std::thread::scope(|scope| {
-            scope.spawn(|| client.write_all(&data).unwrap());
+            // A blocking write returns early only when its timeout expires.
+            scope.spawn(|| {
+                let written = client.write(&data);
+                client.shutdown(Shutdown::Write).unwrap();
+                assert_eq!(written.unwrap(), data.len(), "the stream is too slow");
+            });
             server.read_exact(&mut received).unwrap();
         });
         assert!(received == data);

@@ -28,6 +28,12 @@ pub enum Kind {
     Kernel,
 }
 
+/// Reports that a test cannot run. In CI, the test fails instead.
+pub fn skip(reason: &str) {
+    assert!(std::env::var_os("CI").is_none(), "CI must test the tunnel: {reason}");
+    eprintln!("SKIPPED: the tunnel was not tested: {reason}");
+}
+
 /// Runs a shell script in `namespace` and returns its output.
 pub fn sh(namespace: &Namespace, script: &str) -> String {
     let output = RUNTIME.block_on(tool::run_in(Some(namespace), "sh", &["-e"], script));
@@ -80,8 +86,7 @@ impl Lan {
             result.map(|_| namespace).map_err(|error| error.to_string())
         });
         if let Err(reason) = &namespace {
-            assert!(std::env::var_os("CI").is_none(), "CI must test the tunnel: {reason}");
-            eprintln!("SKIPPED: the tunnel's tests need root, ip, nft and /dev/net/tun: {reason}");
+            skip(&format!("root, ip, nft and /dev/net/tun are required: {reason}"));
         }
         namespace.ok().map(Self)
     }
@@ -168,7 +173,7 @@ impl Node {
         NodeId::from_u128(self.number.into())
     }
 
-    fn key(&self) -> PrivateKey {
+    pub fn key(&self) -> PrivateKey {
         PrivateKey([self.number; 32])
     }
 
@@ -218,7 +223,6 @@ impl Node {
             private_key: self.key(),
             router: self.router.clone(),
         };
-        // `run` also checks that the future can be sent to another thread.
         let opening = Tunnel::open(config, initial);
         let tunnel = self.host.run(|| RUNTIME.block_on(opening)).unwrap();
         assert_eq!(tunnel.kind(), name);

@@ -1,7 +1,7 @@
 //! The state of the userspace tunnel: peers, sessions and cryptokey routing. It performs no I/O.
 //!
-//! gotatun implements the cryptography and the timers of one session. A session takes several
-//! kilobytes, so it exists only while its peer is in use.
+//! gotatun implements the cryptography and the timers of one session. A session takes about 17 KiB,
+//! so it exists only while its peer is in use.
 
 use super::handshake_limiter::{HandshakeLimiter, Verdict};
 use crate::PrivateKey;

@@ -1,5 +1,6 @@
 //! The UDP socket of the userspace tunnel, with segmentation offload.
 
+use crate::port_sharing::MAX_DATAGRAM_BYTES;
 use gotatun::packet::Packet;
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use rustix::net::sockopt;
@@ -59,13 +60,14 @@ impl Socket {
         while let [(destination, first), ..] = datagrams {
             let batch;
             (batch, datagrams) = datagrams.split_at(self.batch_len(*destination, first.len(), datagrams));
-            if batch.len() > 1 {
+            // The port sharing rules recognize a batch by its size.
+            if batch.len() > 1 && batch.iter().map(|(_, datagram)| datagram.len()).sum::<usize>() > MAX_DATAGRAM_BYTES {
                 let parts: Vec<&[u8]> = batch.iter().map(|(_, datagram)| &**datagram).collect();
                 if self.transmit(*destination, &parts.concat(), Some(first.len())) {
                     continue;
                 }
             }
-            // Some network cards reject batches.
+            // Older kernels reject a batch if the network card has no checksum offload.
             for (_, datagram) in batch {
                 self.transmit(*destination, datagram, None);
             }
