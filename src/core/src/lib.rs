@@ -623,6 +623,8 @@ impl Core {
                 routes.node_records_changed(node);
                 leader.schedule_plan([]);
                 if node == members.me() {
+                    // After a disk rollback, a record of an earlier generation may arrive.
+                    self.description.write_attachments(store, now);
                     local.addresses_changed(store, specs, outbox, now);
                 }
             }

@@ -201,9 +201,11 @@ impl TableBuilder {
             } else {
                 continue;
             };
-            if entries.addresses.get(&(*ip).into()).is_none_or(|(other, _)| rank < *other) {
-                entries.addresses.insert((*ip).into(), (rank, address));
-            }
+            let claim = match entries.addresses.remove(&(*ip).into()) {
+                Some(earlier) => contest(earlier, (rank, address)),
+                None => (rank, address),
+            };
+            entries.addresses.insert((*ip).into(), claim);
         }
     }
 
@@ -226,8 +228,8 @@ impl TableBuilder {
 
     fn replace(&mut self, contributor: Contributor, entries: Entries) {
         for prefix in self.addresses.replace(contributor, entries.addresses) {
-            let winner = self.addresses.of(&prefix).min_by_key(|(rank, _)| *rank);
-            self.change(Change::Address(prefix, winner.map(|(_, address)| address.clone())));
+            let winner = self.addresses.of(&prefix).cloned().reduce(contest);
+            self.change(Change::Address(prefix, winner.map(|(_, address)| address)));
         }
         for name in self.names.replace(contributor, entries.names) {
             let combine = |best: NameRank| {
@@ -244,6 +246,17 @@ impl TableBuilder {
             self.changes.push(change);
         }
     }
+}
+
+/// Returns the winner of two claims for one address. If both are local containers, either may be the
+/// one that runs, so the address resolves only what both may resolve.
+fn contest(first: (AddressRank, Address), second: (AddressRank, Address)) -> (AddressRank, Address) {
+    let (mut winner, loser) = if second.0 < first.0 { (second, first) } else { (first, second) };
+    if let (Target::Container(client), Target::Container(other)) = (&mut winner.1.target, &loser.1.target) {
+        client.networks.retain(|network| other.networks.contains(network));
+        client.forwards &= other.forwards;
+    }
+    winner
 }
 
 /// Adds a service's virtual IP and names on one network.

@@ -70,7 +70,12 @@ pub struct ReconcileInput<'a> {
     pub history_limit: usize,
     /// Returns whether a secret or config is a template that is rendered separately for each task.
     pub is_template: Box<dyn Fn(&FileRef) -> bool + 'a>,
+    /// Returns why a new task with this spec cannot get its addresses, if that is known.
+    pub address_shortage: AddressShortage<'a>,
 }
+
+/// The type of [`ReconcileInput::address_shortage`].
+pub type AddressShortage<'a> = Box<dyn Fn(&ServiceSpec) -> Option<String> + 'a>;
 
 /// A task whose service has been removed.
 pub struct Orphan<'a> {
@@ -211,6 +216,7 @@ struct ServiceReconciler<'a> {
     inherited: &'a BTreeSet<TaskId>,
     history_limit: usize,
     is_template: &'a dyn Fn(&FileRef) -> bool,
+    address_shortage: &'a AddressShortage<'a>,
     tasks: TaskOverlay<'a>,
     /// Set when any task's desired state advances. The rolling update clears it before each pass.
     desired_state_changed: bool,
@@ -231,6 +237,7 @@ impl<'a> ServiceReconciler<'a> {
             inherited: &input.inherited,
             history_limit: input.history_limit,
             is_template: &input.is_template,
+            address_shortage: &input.address_shortage,
             tasks: TaskOverlay::new(&state.tasks),
             desired_state_changed: false,
             stored_rollout: state.rollout,

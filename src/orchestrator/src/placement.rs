@@ -24,6 +24,9 @@ enum PlacementError {
     /// The task may run on any node, but none is suitable.
     #[error(transparent)]
     AnyNode(NoSuitableNode),
+    /// One of the task's networks has no address for it.
+    #[error("{0}")]
+    NoAddress(String),
 }
 
 impl ServiceReconciler<'_> {
@@ -45,6 +48,9 @@ impl ServiceReconciler<'_> {
     }
 
     fn find_node(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> Result<NodeId, PlacementError> {
+        if let Some(reason) = (self.address_shortage)(spec) {
+            return Err(PlacementError::NoAddress(reason));
+        }
         let recent_failures = self.failures_by_node(task.revision);
         let old = task
             .replaces

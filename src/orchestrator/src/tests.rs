@@ -224,6 +224,7 @@ impl Harness {
             inherited: BTreeSet::new(),
             history_limit: peer_model::limits::DEFAULT_TASK_HISTORY,
             is_template: Box::new(|_| false),
+            address_shortage: Box::new(|_| None),
         };
         let (now, last_task_id) = (self.now(), &mut self.last_task_id);
         reconcile(&input, soft_state, now, &mut || {

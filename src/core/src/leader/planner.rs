@@ -5,12 +5,13 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
-use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::invariants;
 use peer_model::node::Liveness;
 use peer_model::object::FileRef;
 use peer_model::record::{Key, Term, Value};
 use peer_model::rollout::Rollout;
+use peer_model::spec::ServiceSpec;
 use peer_model::time::{MonoTime, Now};
 use peer_network::allocator::Allocator;
 use peer_orchestrator::{Change, Orphan, ReconcileInput, ServiceState, SoftState};
@@ -105,8 +106,9 @@ impl Planner {
     pub fn plan(&mut self, cluster: &ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) -> Decisions {
         let nodes = self.nodes.take().unwrap_or_else(|| node_infos(cluster));
         let mut rng = ChaCha8Rng::seed_from_u64(rng.random());
+        let shortages = self.allocator.shortages().clone();
         let (mut plan, tasks) = {
-            let input = reconcile_input(cluster, &nodes, self.term);
+            let input = reconcile_input(cluster, &nodes, &shortages, self.term);
             let tasks: usize = input.services.values().map(|state| state.tasks.len()).sum();
             let plan = peer_orchestrator::reconcile(&input, &mut self.soft_state, now, &mut || {
                 TaskId::from_u128(rng.random())
@@ -118,6 +120,9 @@ impl Planner {
         self.cooldown_until = now.mono + COOLDOWN_PER_TASK * u32::try_from(tasks).unwrap_or(u32::MAX);
         self.plan_at = plan.wake_at.map(|wake| wake.max(now.mono + PLAN_DEBOUNCE));
         let mut changes = addresses::allocate(&mut self.allocator, cluster, &mut plan.changes, now.wall);
+        if *self.allocator.shortages() != shortages {
+            self.schedule([]);
+        }
         let mut deletions = Vec::new();
         for change in plan.changes {
             match change {
@@ -166,7 +171,7 @@ impl Planner {
             TaskId::from_u128(next)
         };
         let mut plan = peer_orchestrator::reconcile(
-            &reconcile_input(cluster, &nodes, self.term),
+            &reconcile_input(cluster, &nodes, self.allocator.shortages(), self.term),
             &mut soft_state,
             now,
             &mut new_id,
@@ -197,6 +202,7 @@ fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
 fn reconcile_input<'a>(
     cluster: &'a ClusterState,
     nodes: &'a BTreeMap<NodeId, NodeInfo>,
+    shortages: &'a BTreeMap<ObjectId, String>,
     term: Term,
 ) -> ReconcileInput<'a> {
     let mut services: BTreeMap<ServiceId, ServiceState<'a>> = BTreeMap::new();
@@ -232,5 +238,11 @@ fn reconcile_input<'a>(
         }
     }
     let is_template = Box::new(|file: &FileRef| Resolver::new(cluster.id, &cluster.store).is_template(file));
-    ReconcileInput { services, nodes, orphans, inherited, history_limit: cluster.store.task_history(), is_template }
+    let address_shortage = Box::new(|spec: &ServiceSpec| {
+        let resolver = Resolver::new(cluster.id, &cluster.store);
+        let mut networks = spec.task.container.networks.iter().filter(|_| !shortages.is_empty());
+        networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
+    });
+    let history_limit = cluster.store.task_history();
+    ReconcileInput { services, nodes, orphans, inherited, history_limit, is_template, address_shortage }
 }

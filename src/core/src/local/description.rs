@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 /// The current description of this node. A node is the only writer of its description.
 pub struct LocalDescription {
     description: NodeDescription,
+    /// The standalone containers. `None` until this generation has received a report.
+    attachments: Option<Attachments>,
 }
 
 impl LocalDescription {
@@ -40,7 +42,7 @@ impl LocalDescription {
             network: boot.network.clone(),
         };
 
-        Self { description }
+        Self { description, attachments: None }
     }
 
     /// Returns the description, which may be newer than its record.
@@ -96,13 +98,19 @@ impl LocalDescription {
         }
     }
 
-    /// Writes the node's standalone containers to the store if their record differs.
-    pub fn set_attachments(&self, mut attachments: Attachments, store: &mut Store, now: Now) {
+    /// Records the node's standalone containers.
+    pub fn set_attachments(&mut self, mut attachments: Attachments, store: &mut Store, now: Now) {
         attachments.containers.truncate(MAX_STANDALONE_CONTAINERS);
-        let me = self.description.id;
-        let attachments = Some(attachments).filter(|attachments| *attachments != Attachments::default());
-        if store.attachments(me) != attachments.as_ref() {
-            store.write(vec![(Key::Attachments(me), attachments.map(Value::Attachments))], Term::ZERO, now);
+        self.attachments = Some(attachments);
+        self.write_attachments(store, now);
+    }
+
+    /// Writes the node's standalone containers to the store if their record differs.
+    pub fn write_attachments(&self, store: &mut Store, now: Now) {
+        let (me, Some(attachments)) = (self.description.id, &self.attachments) else { return };
+        let attachments = Some(attachments).filter(|attachments| **attachments != Attachments::default());
+        if store.attachments(me) != attachments {
+            store.write(vec![(Key::Attachments(me), attachments.cloned().map(Value::Attachments))], Term::ZERO, now);
         }
     }
 

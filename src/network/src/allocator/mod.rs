@@ -83,12 +83,22 @@ pub struct Allocator {
     /// The offset at which the search for a free address starts on a network without a cursor.
     start: u32,
     cursors: BTreeMap<ObjectId, u32>,
+    shortages: BTreeMap<ObjectId, String>,
 }
 
 impl Allocator {
     /// Creates the allocator of one term. `seed` must be random.
     pub fn new(seed: u32) -> Self {
-        Self { start: seed, cursors: BTreeMap::new() }
+        Self { start: seed, cursors: BTreeMap::new(), shortages: BTreeMap::new() }
+    }
+
+    /// Returns the networks that could not give a task an address and still have none, each with the
+    /// reason.
+    ///
+    /// The orchestrator must not assign tasks on these networks. It would otherwise treat a pending
+    /// task as starting in every plan, and charge it to the disruption budget and to a node.
+    pub fn shortages(&self) -> &BTreeMap<ObjectId, String> {
+        &self.shortages
     }
 
     /// Completes `tasks`, which must be all tasks of the cluster, and returns the other records to
@@ -116,6 +126,7 @@ impl Allocator {
         plan.allocate_virtual_ips(&mut virtual_ips);
         plan.allocate_task_addresses(tasks);
         plan.allocate_blocks(tasks, &mut blocks);
+        plan.update_shortages(tasks);
 
         let blocks = blocks.into_iter().filter(|(_, blocks)| !blocks.is_empty());
         let blocks = blocks.map(|(node, blocks)| (node, NodeBlocks { node, blocks })).collect();
@@ -248,11 +259,13 @@ impl Plan<'_> {
             for (network, address) in lost.into_iter().filter(|_| !is_injected(Bug::DuplicateAddress)) {
                 if network == self.input.ingress {
                     planned.task.to_mut().addresses.remove(&network);
-                } else if let Some(subnet) = self.subnets.subnets.get(&network) {
+                } else {
                     // A container's address cannot change, so the orchestrator must replace it.
                     let task = planned.task.to_mut();
                     (task.desired, task.updated) = (DesiredState::Shutdown, now);
-                    task.message = format!("address {address} is no longer available on network {}", subnet.name);
+                    let subnet = self.subnets.subnets.get(&network).or(self.input.subnets.get(&network).copied());
+                    let name = subnet.map_or_else(|| network.to_string(), |subnet| subnet.name.clone());
+                    task.message = format!("address {address} is no longer available on network {name}");
                 }
             }
         }
@@ -290,6 +303,7 @@ impl Plan<'_> {
                 Some(Err(network)) => {
                     let task = planned.task.to_mut();
                     (task.node, task.message) = (None, self.pending_reason(network));
+                    self.allocator.shortages.insert(network, task.message.clone());
                     continue;
                 }
             }
@@ -317,6 +331,17 @@ impl Plan<'_> {
             addresses.insert(*network, address);
         }
         Ok(addresses)
+    }
+
+    /// Ends the shortages of networks that have a free address, and all of them once no task waits.
+    fn update_shortages(&mut self, tasks: &[PlannedTask<'_>]) {
+        let is_waiting = |planned: &PlannedTask<'_>| planned.task.node.is_none() && planned.task.desired.is_live();
+        for network in std::mem::take(&mut self.allocator.shortages).into_keys() {
+            if !self.pools.get(&network).is_some_and(AddressPool::has_free_address) && tasks.iter().any(is_waiting) {
+                let reason = self.pending_reason(network);
+                self.allocator.shortages.insert(network, reason);
+            }
+        }
     }
 
     fn pending_reason(&self, network: ObjectId) -> String {

@@ -6,7 +6,7 @@
 
 use ipnet::Ipv4Net;
 use peer_model::network::Subnet;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::ops::Range;
 
@@ -22,7 +22,10 @@ pub struct AddressPool {
     range: Range<u32>,
     /// The part of `range` from which single addresses are taken first.
     preferred: Range<u32>,
+    /// The single addresses in use.
     used: BTreeSet<u32>,
+    /// The end of each block, by its start. The end is exclusive.
+    blocks: BTreeMap<u32, u32>,
     /// The addresses of finished tasks, which are reused only if no other address is free.
     retired: BTreeSet<u32>,
     /// The number of addresses in blocks.
@@ -38,21 +41,31 @@ impl AddressPool {
         let used = fixed.iter().chain(&subnet.reserved).map(|ip| ip.to_bits()).collect();
         let range = bits(range);
         let preferred = if subnet.attachable { range.start..range.start.midpoint(range.end) } else { range.clone() };
-        Self { prefix, range, preferred, used, retired: BTreeSet::new(), block_addresses: 0, is_full: false }
+        let (blocks, retired) = (BTreeMap::new(), BTreeSet::new());
+        Self { prefix, range, preferred, used, blocks, retired, block_addresses: 0, is_full: false }
+    }
+
+    /// Returns true if [`Self::allocate`] would succeed.
+    pub fn has_free_address(&self) -> bool {
+        !self.is_full && self.range.clone().any(|address| self.is_free(address..address + 1))
+    }
+
+    fn is_free(&self, addresses: Range<u32>) -> bool {
+        let last_block = self.blocks.range(..addresses.end).next_back();
+        last_block.is_none_or(|(_, end)| *end <= addresses.start) && self.used.range(addresses).next().is_none()
     }
 
     /// Marks an address as used. Returns false if it is outside the subnet or already used.
     pub fn claim(&mut self, address: Ipv4Addr) -> bool {
-        self.prefix.contains(&address) && self.used.insert(address.to_bits())
+        self.prefix.contains(&address) && self.is_free(bits(address.into())) && self.used.insert(address.to_bits())
     }
 
     /// Marks a block as used. Returns false if it is outside the subnet or partly used.
     pub fn claim_block(&mut self, block: Ipv4Net) -> bool {
-        let is_free = self.prefix.contains(&block)
-            && bits(block).len() <= MAX_BLOCK_SIZE as usize
-            && self.used.range(bits(block)).next().is_none();
+        let is_free =
+            self.prefix.contains(&block) && bits(block).len() <= MAX_BLOCK_SIZE as usize && self.is_free(bits(block));
         if is_free {
-            self.used.extend(bits(block));
+            self.blocks.insert(bits(block).start, bits(block).end);
             self.block_addresses += bits(block).len() as u32;
         }
         is_free
@@ -76,7 +89,7 @@ impl AddressPool {
         }
         let from_cursor = |range: &Range<u32>| {
             let start = range.start + cursor.checked_rem(range.end - range.start).unwrap_or(0);
-            (start..range.end).chain(range.start..start).filter(|address| !self.used.contains(address))
+            (start..range.end).chain(range.start..start).filter(|address| self.is_free(*address..address + 1))
         };
         let fresh = from_cursor(&self.preferred).find(|address| !self.retired.contains(address));
         let found = fresh.or_else(|| from_cursor(&self.preferred).chain(from_cursor(&self.range)).next());
