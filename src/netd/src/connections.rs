@@ -1,6 +1,6 @@
 //! The task that watches the router's connection tracking (conntrack) table.
 //!
-//! - It reports [`NetworkEvent::Applied`] once no connection attempt to a removed backend is pending.
+//! - It reports [`NetworkEvent::Applied`] once no SYN to a removed backend is pending.
 //! - It reports [`NetworkEvent::Drained`] once a task has no connection with recent traffic.
 //! - It deletes the entries that would keep a client on a removed backend. The client's next packet
 //!   is then balanced again.

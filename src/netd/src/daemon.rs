@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
@@ -137,7 +138,12 @@ async fn run(resources: Arc<Resources>, settings: Settings, warnings: mpsc::Rece
     tokio::spawn(serve_agents(listener, (resources, settings.identity), warnings, input_sender));
 
     let socket_file = settings.config.data_dir.join(SOCKET_FILE);
-    let is_abandoned = || socket_file.try_exists().is_ok_and(|exists| !exists);
+    let inode = socket_file.metadata()?.ino();
+    // No agent can connect once the socket's file is deleted, or is replaced by a restored copy.
+    let is_abandoned = || match socket_file.metadata() {
+        Ok(file) => file.ino() != inode,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
     let mut check = aligned_interval(CHECK_INTERVAL);
     let mut repair_at = None;
     loop {

@@ -4,8 +4,8 @@
 //! while the agent restarts. The agent starts it through a [`RouterHandle`], and sends it the
 //! changes of the node's network table.
 //!
-//! - `client` and `supervisor` run in the agent. `process` and `protocol` connect the two processes.
-//! - `daemon` is the main loop. It applies the table with `router`, and watches the node with `host`.
+//! - `client` and `supervisor` run in the agent. `process` and `protocol` link the processes.
+//! - `daemon` is the main loop. `router` applies the table, and `host` watches the node.
 //! - `connections` reports when a change is in effect and when a task is drained.
 //! - `dns` serves the containers' queries, and `probe` checks the tunnel to each peer.
 

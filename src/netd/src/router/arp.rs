@@ -27,7 +27,7 @@ impl Announcer {
         let frame =
             [&[0xff; 6][..], &mac, &ETHERTYPE_ARP.to_be_bytes(), &ARP_REQUEST, &mac, &ip, &[0; 6], &ip].concat();
         // Building a `sockaddr_ll` needs unsafe code. The kernel reads only its protocol and its
-        // interface index, which have the offsets of the port and the flow label in a `sockaddr_in6`.
+        // interface index, whose offsets match the port and the flow label of a `sockaddr_in6`.
         let destination = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, ETHERTYPE_ARP, link, 0);
         self.0.send_to(&frame, &destination.into()).map(drop)
     }

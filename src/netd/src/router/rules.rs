@@ -182,7 +182,7 @@ table ip balance {{
         if elements.is_empty() {
             return elements;
         }
-        // Each script declares the map, so that `nft` need not restore its key type from the kernel.
+        // Each script declares the map, so that `nft` need not read its key type back.
         let map = "map backends { typeof ip daddr . numgen random mod 2 : ip daddr; }";
         format!("table ip balance {{\n{map}\n{chains}}}\n{elements}")
     }

@@ -10,7 +10,7 @@ use peer_network::table::{Name, Target, Transport};
 use peer_network::{Change, NetworkEvent};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -65,6 +65,41 @@ fn traffic_between_nodes_keeps_its_source_on_both_transports() {
     Container { namespace: b.namespace.clone(), ip: task }.serve();
     let host = Container { namespace: a.namespace.clone(), ip: a.ingress.host };
     assert_eq!(host.get(task), "10.0.0.50 from 10.0.0.2");
+}
+
+#[test]
+fn peer_that_is_added_late_is_reachable_before_the_handshake_is_retried() {
+    if must_skip() {
+        return;
+    }
+    let [mut a, mut b] = Node::pair(Transport::WireGuard);
+    let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
+    let (peer_a, peer_b) = (b.table.peers[&a.id], a.table.peers[&b.id]);
+    a.apply([Change::Peer(b.id, None)]);
+    b.apply([Change::Peer(a.id, None)]);
+    a.apply([Change::Peer(b.id, Some(peer_b))]);
+    assert!(client.connect(server.ip, SILENCE).is_err());
+    b.apply([Change::Peer(a.id, Some(peer_a))]);
+    // WireGuard repeats a handshake after five seconds.
+    client.connect(server.ip, Duration::from_millis(3_500)).unwrap();
+}
+
+#[test]
+fn connection_to_unreachable_node_is_reset() {
+    if must_skip() {
+        return;
+    }
+    let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
+    let (client, local) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
+    let remote = add_server(&mut b, &mut a, ip(1, 20));
+    a.apply([address(service, Target::Virtual(vec![remote.ip]))]);
+    let mut connection = client.connect(service, DEADLINE).unwrap();
+    request(&connection);
+    sh(&b.namespace, "ip address flush dev lan");
+    a.expect(&NetworkEvent::Unreachable([b.id].into()));
+    a.apply([address(service, Target::Virtual(vec![local.ip]))]);
+    connection.write_all(b"\n").unwrap();
+    assert_eq!(connection.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]
@@ -276,6 +311,7 @@ fn uninstall_and_deleted_data_directory_leave_nothing() {
     }
     let mut node = Node::new(1);
     node.create_bridge(1);
+    sh(&node.namespace, "ip address add 192.168.0.1 dev lo");
     let before = node.kernel_state();
     let network = Change::Network(network_id(1), Some(subnet(1)));
     node.apply([Change::Transport(Some(Transport::WireGuard)), Change::Ingress(Some(node.ingress)), network]);
@@ -298,6 +334,13 @@ fn uninstall_and_deleted_data_directory_leave_nothing() {
     assert_eq!((node.kernel_state(), node.daemon()), (before.clone(), None));
     assert_eq!(std::fs::read_dir(&node.data_dir).unwrap().count(), 0);
 
+    // An agent with a restored data directory replaces the daemon that it cannot connect to.
+    node.start_agent();
+    node.resend_table();
+    node.stop_agent();
+    let socket_file = node.data_dir.join(crate::process::SOCKET_FILE);
+    std::fs::remove_file(&socket_file).unwrap();
+    std::fs::write(&socket_file, "").unwrap();
     node.start_agent();
     node.resend_table();
     node.stop_agent();
