@@ -45,6 +45,7 @@ pub(super) fn parse_container(field: &JsonCursor<'_>, warnings: &mut Vec<Warning
         networks: Vec::new(),
         host_network: false,
         hardware: HardwareAccess::default(),
+        keeps_engine_socket: false,
         stop_after_disconnect: None,
     })
 }

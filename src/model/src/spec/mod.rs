@@ -8,6 +8,7 @@ mod at_most_once;
 mod container;
 mod defaults;
 pub mod devices;
+mod docker_socket;
 mod edit;
 mod json_cursor;
 mod parse;
@@ -20,6 +21,7 @@ pub use defaults::{
     DEFAULT_MONITOR, DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, default_restart_policy, default_update_config,
 };
 pub use devices::HardwareAccess;
+pub use docker_socket::DOCKER_SOCKET_LABEL;
 pub use edit::{is_unnamed, with_image, with_name, with_replaced_file_refs, with_replicas};
 pub use parse::{SpecError, parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
@@ -178,6 +180,9 @@ pub struct ContainerSpec {
     pub host_network: bool,
     /// Devices and privileges, from the service's labels.
     pub hardware: HardwareAccess,
+    /// True if a mount of the engine's socket is not replaced by the agent's API. It comes from
+    /// [`DOCKER_SOCKET_LABEL`].
+    pub keeps_engine_socket: bool,
     /// If set, at most one task runs in each slot. The task stops itself after this long without
     /// contact with the leader. It comes from a service label.
     pub stop_after_disconnect: Option<Duration>,

@@ -8,6 +8,7 @@
 
 use super::at_most_once::stop_after_disconnect;
 use super::container::parse_container;
+use super::docker_socket::keeps_engine_socket;
 use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
 use super::references::parse_network_refs;
@@ -81,6 +82,7 @@ fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<S
         endpoint_mode,
     };
     spec.task.container.hardware = HardwareAccess::from_labels(&spec.labels)?;
+    spec.task.container.keeps_engine_socket = keeps_engine_socket(&spec)?;
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
     if spec.task.container.host_network {
         check_host_network_ports(&root.field("EndpointSpec")?, &spec.ports)?;

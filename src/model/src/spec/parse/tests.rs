@@ -569,6 +569,23 @@ fn hardware_labels_change_container_spec() {
 }
 
 #[test]
+fn docker_socket_label_is_validated_and_replaces_tasks() {
+    let plain = parse_valid("Labels", json!({}));
+    for (pointer, field) in [("", "Labels"), ("/TaskTemplate/ContainerSpec", "TaskTemplate.ContainerSpec.Labels")] {
+        let with_label = |value: &str| {
+            let mut spec = minimal();
+            spec.pointer_mut(pointer).unwrap()["Labels"] = json!({"peer.docker-socket": value});
+            parse(&spec.to_string())
+        };
+        let engine = with_label("engine").unwrap();
+        assert!(engine.task.container.keeps_engine_socket && engine.needs_replacement(&plain));
+        assert!(!with_label("cluster").unwrap().task.container.keeps_engine_socket);
+        let expected = format!("{field}.peer.docker-socket: \"no\": expected cluster or engine");
+        assert_eq!(with_label("no").unwrap_err().to_string(), expected);
+    }
+}
+
+#[test]
 fn stop_after_disconnect_label_is_parsed_and_requires_stop_first() {
     let plain = parse_valid("Labels", json!({}));
     let labels = json!({"peer.stop-after-disconnect": "1m30s"});
