@@ -9,6 +9,7 @@ mod bench;
 mod chaos;
 mod demo_command;
 mod docker_cli;
+mod docker_socket;
 mod faults;
 mod lifecycle;
 mod mesh;

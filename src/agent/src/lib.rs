@@ -220,6 +220,9 @@ impl Agent {
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
             let owner = ContainerOwner { cluster: identity.cluster(), node: identity.node() };
+            if let AnyEngine::Docker(docker) = &engine {
+                docker.provide_api(&config.socket);
+            }
             let logs = LogService::new(engine.clone(), owner, net.clone(), stop.clone());
             let bridges = engine.bridges(owner);
             let attachments = cluster_network::start_bridges(&config, bridges.as_ref(), router.clone(), stop.clone());

@@ -4,8 +4,9 @@
 //! removed with their container. They are never written to disk. If no such directory is available,
 //! creating a container with secrets or configs fails.
 //!
-//! `BASE/NODE/CONTAINER/N` is the N-th file of a container. The engine must see the same mounts as
-//! the agent, which is normally true when both run on one machine.
+//! `BASE/NODE/CONTAINER/N` is the N-th file of a container. That directory also holds the
+//! container's [API socket](super::api_socket). The engine must see the same mounts as the agent,
+//! which is normally true when both run on one machine.
 
 use super::refused;
 use bollard::models::{Mount, MountType};
@@ -25,7 +26,7 @@ const RAMFS: u64 = 0x8584_58f6;
 
 /// The reason why a container's files could not be stored.
 #[derive(Debug, thiserror::Error)]
-enum MountError {
+pub(super) enum MountError {
     #[error("cannot store the container's secrets: {0:?} is not a valid container name")]
     InvalidName(String),
     #[error(transparent)]
@@ -39,7 +40,7 @@ enum MountError {
 /// None of the candidates for the base directory is usable.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("secrets and configs need a directory in memory, but none is available ({})", failures.join("; "))]
-struct NoBaseDir {
+pub(super) struct NoBaseDir {
     /// Each candidate with the reason why it was rejected.
     failures: Vec<String>,
 }
@@ -80,18 +81,28 @@ impl MountedFiles {
 
     /// Creates an empty directory for the container, replacing any existing one.
     fn create_container_dir(&self, owner: ContainerOwner, name: &str) -> Result<PathBuf, MountError> {
-        if !is_single_component(name) {
-            return Err(MountError::InvalidName(name.to_owned()));
-        }
-        let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let dir = self.base()?.join(owner.node.to_string()).join(name);
+        let dir = self.container_dir(owner, name)?;
         let create_dir_error = |error| MountError::CreateDir { dir: dir.clone(), error };
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(create_dir_error(error)),
             _ => {}
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(create_dir_error)?;
+        self.ensure_dir(&dir).map_err(create_dir_error)?;
         Ok(dir)
+    }
+
+    /// Returns the path of a container's directory, which may not exist.
+    pub fn container_dir(&self, owner: ContainerOwner, name: &str) -> Result<PathBuf, MountError> {
+        if !is_single_component(name) {
+            return Err(MountError::InvalidName(name.to_owned()));
+        }
+        Ok(self.base()?.join(owner.node.to_string()).join(name))
+    }
+
+    /// Creates a container's directory if it does not exist.
+    pub fn ensure_dir(&self, dir: &Path) -> io::Result<()> {
+        let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)
     }
 
     /// Removes a container's files. Failures are only logged.

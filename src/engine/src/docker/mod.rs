@@ -7,6 +7,7 @@
 //!   a new list.
 //! - A container is looked up by name, checked for the ownership labels, and then modified by id.
 
+mod api_socket;
 mod attachments;
 mod bridge_spec;
 mod create;
@@ -18,6 +19,7 @@ pub mod networks;
 mod observe;
 mod ping;
 mod pull;
+mod remount;
 mod routes;
 
 pub use attachments::NetworkRequest;
@@ -62,6 +64,7 @@ pub struct DockerEngine {
 struct Inner {
     socket: PathBuf,
     client: OnceLock<Docker>,
+    api_sockets: api_socket::ApiSockets,
     cache: observe::InspectionCache,
     exits: events::ExitTracker,
     pulls: pull::PullCache,
@@ -81,6 +84,7 @@ impl DockerEngine {
         let inner = Inner {
             socket: socket.as_ref().to_owned(),
             client: OnceLock::new(),
+            api_sockets: api_socket::ApiSockets::default(),
             cache: observe::InspectionCache::default(),
             exits: events::ExitTracker::default(),
             pulls: pull::PullCache::default(),
@@ -151,6 +155,7 @@ impl DockerEngine {
         files.extend(resolv_conf.filter(|_| !create::has_mount_at(plan, dns::RESOLV_CONF)));
         let created = self.create_container(owner, plan, create::body(owner, plan, files)?).await;
         if created.is_err() {
+            self.inner.api_sockets.close(&plan.name);
             self.inner.files.remove(owner, &plan.name);
         }
         created?;
@@ -161,8 +166,9 @@ impl DockerEngine {
         &self,
         owner: ContainerOwner,
         plan: &ContainerPlan,
-        body: ContainerCreateBody,
+        mut body: ContainerCreateBody,
     ) -> Result<(), OpError> {
+        self.redirect_socket_mounts(owner, plan, &mut body).await?;
         let client = self.client(CREATE_TIMEOUT)?;
         let options = CreateContainerOptionsBuilder::default().name(&plan.name).build();
         let mut backoff = POLL_INTERVAL;
@@ -179,7 +185,7 @@ impl DockerEngine {
             }
             let is_name_conflict = |text: &str| text.contains("is already in use by container");
             if status(&error) != Some(409) || !is_name_conflict(&error.to_string()) {
-                return Err(to_op_error(&error));
+                return Err(api_socket::explain_missing_socket(to_op_error(&error)));
             }
             match self.find(owner, &plan.name).await? {
                 Some(container) if container.task == plan.task && container.attempt == plan.attempt => return Ok(()),
@@ -293,6 +299,7 @@ impl DockerEngine {
 
     async fn remove(&self, owner: ContainerOwner, name: &str) -> Result<(), OpError> {
         let networks = self.remove_container(owner, name).await?;
+        self.inner.api_sockets.close(name);
         self.inner.files.remove(owner, name);
         self.remove_unused_networks(owner, networks).await;
         Ok(())
@@ -381,6 +388,7 @@ impl Engine for DockerEngine {
     async fn list(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
         let containers = self.observe(owner).await?;
         self.inner.files.remove_orphans(owner, &containers);
+        self.restore_api_sockets(owner, &containers);
         Ok(containers)
     }
 
