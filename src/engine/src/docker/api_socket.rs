@@ -1,11 +1,12 @@
 //! Sockets that give containers the agent's API in place of the engine's.
 //!
-//! On a Swarm manager, a mounted Docker socket provides the cluster's API. This engine is not part of
-//! a swarm, so the source of such a mount is replaced by a socket that relays to the agent's API.
+//! On a Swarm manager, a mounted Docker socket provides the cluster's API. This engine is not part
+//! of a swarm, so the source of such a mount is replaced by a socket that relays to the agent's
+//! API.
 //!
-//! Each container has its own socket, next to its secrets (see [`super::files`]). The engine can see
-//! that directory even if it cannot see the agent's socket, and other users of the node cannot enter
-//! it. The socket has the owner and the mode of the engine's, so the same container users can
+//! Each container has its own socket, next to its secrets (see [`super::files`]). The engine can
+//! see that directory even if it cannot see the agent's socket, and other users of the node cannot
+//! enter it. The socket has the owner and the mode of the engine's, so the same container users can
 //! connect.
 //!
 //! A socket file cannot be bound twice. A restarted agent therefore creates new files, and mounts
@@ -68,8 +69,8 @@ impl ApiSockets {
 }
 
 impl DockerEngine {
-    /// Gives the API at `agent_socket` to the tasks that mount that socket or the engine's. Only the
-    /// first call has an effect.
+    /// Gives the API at `agent_socket` to the tasks that mount that socket or the engine's. Only
+    /// the first call has an effect.
     pub fn provide_api(&self, agent_socket: &Path) {
         self.inner.api_sockets.agent_socket.get_or_init(|| agent_socket.to_owned());
     }

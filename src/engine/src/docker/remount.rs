@@ -2,8 +2,8 @@
 //!
 //! A bind mount refers to an inode, so a container keeps the old file after the node has replaced
 //! it. The kernel lists such a mount under its old path, followed by `//deleted`. This module finds
-//! those mounts in every mount namespace. It does not use the engine's process ids, which can belong
-//! to another pid namespace, and can be reused.
+//! those mounts in every mount namespace. It does not use the engine's process ids, which can
+//! belong to another pid namespace, and can be reused.
 //!
 //! Only a namespace that had the old file receives the new one. Mount points are resolved inside
 //! that namespace, so a container's symbolic links cannot lead to the node's files.

@@ -1,8 +1,8 @@
 //! The DNS server for a node's containers.
 //!
 //! The server listens inside the router, where the source address identifies the container.
-//! [`peer_network::dns::answer`] decides each response. Queries for outside names are forwarded from
-//! the node's own namespace, where a resolver on a loopback address is reachable.
+//! [`peer_network::dns::answer`] decides each response. Queries for outside names are forwarded
+//! from the node's own namespace, where a resolver on a loopback address is reachable.
 //!
 //! A cluster name is answered without waiting for anything. Forwarded queries and TCP connections
 //! are limited, and a container that exceeds a limit displaces only its own.
@@ -214,7 +214,8 @@ impl Resolver {
         let Counters { answered, refused, .. } = &self.counters;
         let (counter, response) = match answer(&table, client, &request.name(), request.query_type()) {
             Answer::Addresses(all) => {
-                // The sample is in random order, which spreads the clients that use the first record.
+                // The sample is in random order, which spreads the clients that use the first
+                // record.
                 let addresses: Vec<_> = all.sample(&mut rand::rng(), request.max_addresses()).copied().collect();
                 self.recent.lock().unwrap_or_else(PoisonError::into_inner).record(&addresses, Instant::now());
                 (answered, request.address_response(&addresses))

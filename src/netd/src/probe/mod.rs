@@ -59,8 +59,8 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Starts probing on the current runtime. The task ends when the sender of `targets` is dropped,
-    /// or when all handles and all receivers of reports are.
+    /// Starts probing on the current runtime. The task ends when the sender of `targets` is
+    /// dropped, or when all handles and all receivers of reports are.
     ///
     /// # Errors
     /// Fails if no ping socket can be opened inside `router`.

@@ -207,7 +207,8 @@ impl Peer {
 }
 
 impl Search {
-    /// Records a reply, and returns the MTU if the search has finished. `current` is the MTU in use.
+    /// Records a reply, and returns the MTU if the search has finished. `current` is the MTU in
+    /// use.
     fn receive(&mut self, probe: Probe, current: u16) -> Option<u16> {
         match probe {
             Probe::Padded(size) if size == self.size => self.low = size,

@@ -38,7 +38,8 @@ impl ProbeSocket {
     /// Opens a socket that sends from `source`. The router does not need to have that address yet.
     pub(super) fn open(router: &Namespace, source: Ipv4Addr) -> io::Result<Self> {
         let open = || {
-            // The setting belongs to the namespace. By default, not even root may open a ping socket.
+            // The setting belongs to the namespace. By default, not even root may open a ping
+            // socket.
             let group = rustix::process::getegid().as_raw();
             std::fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{group} {group}"))?;
             let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), Some(Protocol::ICMPV4))?;
