@@ -234,13 +234,16 @@ pub enum LabCommand {
         /// Data planes to measure, in order
         #[arg(long, value_delimiter = ',', default_value = "kernel,userspace", value_parser = ["kernel", "userspace"])]
         mesh: Vec<String>,
+        /// Encryption of the cluster network
+        #[arg(long, default_value = "off", value_parser = ["on", "off"])]
+        encryption: String,
         /// Number of measured rounds
         #[arg(long, default_value_t = 5)]
         rounds: usize,
         /// Requests per measurement with new connections
         #[arg(long, default_value_t = 20_000)]
         requests: u64,
-        /// Duration of each keep-alive measurement
+        /// Duration of each keep-alive and bulk measurement
         #[arg(long, default_value_t = 5)]
         seconds: u64,
         /// Path of the peer binary (default: next to this program)
@@ -422,12 +425,12 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         ensure!(missed == 0, "requests failed too late after the fault in {missed} of {} loads", results.len());
         return Ok(());
     }
-    if let LabCommand::MeshBench { mesh, rounds, requests, seconds, peer, json } = command {
+    if let LabCommand::MeshBench { mesh, encryption, rounds, requests, seconds, peer, json } = command {
         let peer = peer_binary(peer)?;
         let mut all = Vec::new();
         for mesh in mesh {
-            let (dir, peer) = (dir.clone(), peer.clone());
-            let report = mesh_bench::run(MeshBenchConfig { dir, peer, mesh, rounds, requests, seconds })?;
+            let (dir, peer, encryption) = (dir.clone(), peer.clone(), encryption.clone());
+            let report = mesh_bench::run(MeshBenchConfig { dir, peer, mesh, encryption, rounds, requests, seconds })?;
             println!("{}", report.table());
             all.push(report.json());
         }

@@ -4,6 +4,9 @@
 //! own published port. The client runs on a separate node. Paths are interleaved, and each is
 //! compared with the direct path of the same round. On a shared machine, the most reliable metric
 //! is the CPU time per 10,000 requests, which covers the whole machine and includes softirq time.
+//!
+//! The path to a remote replica is also compared with plain NAT between the same two nodes, which
+//! shows the cost of the routers and the tunnel.
 
 use super::bench::{CpuStopwatch, median};
 use super::http::{request, request_json};
@@ -30,6 +33,10 @@ const LOCAL_PORT: u16 = 9_100;
 const MIXED_PORT: u16 = 9_101;
 const HTTP_AWARE_PORT: u16 = 9_102;
 const DOCKER_PORT: u16 = 9_103;
+/// The port that node 2 forwards to [`DOCKER_PORT`] on node 1 with NAT rules of the benchmark.
+const NAT_PORT: u16 = 9_104;
+/// Number of concurrent connections that download 1 MB per request.
+const BULK_CONNECTIONS: &str = "4";
 
 /// Settings of the mesh benchmark.
 #[derive(Debug, Clone)]
@@ -40,11 +47,13 @@ pub struct MeshBenchConfig {
     pub peer: PathBuf,
     /// Data plane to measure: `kernel` or `userspace`.
     pub mesh: String,
+    /// Encryption of the cluster network: `on` or `off`.
+    pub encryption: String,
     /// Measured rounds, not counting the warm-up round.
     pub rounds: usize,
     /// Requests per measurement with new connections.
     pub requests: u64,
-    /// Duration of each keep-alive measurement.
+    /// Duration of each keep-alive and bulk measurement.
     pub seconds: u64,
 }
 
@@ -54,19 +63,22 @@ enum RequestPath {
     Direct,
     Docker,
     Local,
+    Nat,
     Remote,
     Mixed,
     HttpAware,
 }
 
 impl RequestPath {
-    const ALL: [Self; 6] = [Self::Direct, Self::Docker, Self::Local, Self::Remote, Self::Mixed, Self::HttpAware];
+    const ALL: [Self; 7] =
+        [Self::Direct, Self::Docker, Self::Local, Self::Nat, Self::Remote, Self::Mixed, Self::HttpAware];
 
     fn name(self) -> &'static str {
         match self {
             Self::Direct => "direct to the container",
             Self::Docker => "Docker's own published port",
             Self::Local => "one local replica",
+            Self::Nat => "plain NAT to another node",
             Self::Remote => "one replica on another node",
             Self::Mixed => "five replicas on three nodes",
             Self::HttpAware => "HTTP-aware, one local replica",
@@ -93,11 +105,12 @@ struct Measurement {
     failed: u64,
 }
 
-/// Results of one path in one round, with new connections and with keep-alive.
+/// Results of one path in one round, with new connections, keep-alive and bulk transfers.
 struct PathResult {
     path: RequestPath,
     new: Measurement,
     keep_alive: Measurement,
+    bulk: Measurement,
 }
 
 /// Results of the mesh benchmark for one data plane.
@@ -120,7 +133,7 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
     let lab_config = LabConfig { nodes: NODES, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
     let mut lab = Lab::up_with_mesh(lab_config, &config.mesh)?;
     let userspace = is_userspace(&lab)?;
-    let container = prepare(&lab)?;
+    let container = prepare(&lab, &config.encryption)?;
     let mut rounds = Vec::new();
     // Round 0 warms the caches and is discarded.
     for number in 0..=config.rounds {
@@ -130,6 +143,7 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
                 RequestPath::Direct => format!("{container}:5000"),
                 RequestPath::Docker => format!("{}:{DOCKER_PORT}", address(1)),
                 RequestPath::Local => format!("{}:{LOCAL_PORT}", address(1)),
+                RequestPath::Nat => format!("{}:{NAT_PORT}", address(2)),
                 RequestPath::Remote => format!("{}:{LOCAL_PORT}", address(2)),
                 RequestPath::Mixed => format!("{}:{MIXED_PORT}", address(1)),
                 RequestPath::HttpAware => format!("{}:{HTTP_AWARE_PORT}", address(1)),
@@ -137,23 +151,21 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
             let from = SOURCE_OCTETS.start()
                 + (number * RequestPath::ALL.len() + round.len()) % (SOURCE_OCTETS.end() - SOURCE_OCTETS.start() + 1);
             let new = new_connections(&lab, &address(from), &target, &config)?;
-            let keep_alive = keep_alive_connections(&lab, &target, &config)?;
+            let keep_alive = keep_alive_connections(&lab, &format!("http://{target}/"), CONNECTIONS, &config)?;
+            let bulk = keep_alive_connections(&lab, &format!("http://{target}/large"), BULK_CONNECTIONS, &config)?;
             eprintln!(
-                "  {} round {number}, {:<30} {:>7.0}/s {:.2} s, keep-alive {:>7.0}/s {:.2} s",
+                "  {} round {number}, {:<30} {:>7.0}/s {:.2} s, keep-alive {:>7.0}/s {:.2} s, bulk {:>5.0} MB/s",
                 config.mesh,
                 path.name(),
                 new.per_second,
                 new.cpu_s_per_10k,
                 keep_alive.per_second,
-                keep_alive.cpu_s_per_10k
+                keep_alive.cpu_s_per_10k,
+                bulk.per_second
             );
-            ensure!(
-                new.failed + keep_alive.failed == 0,
-                "{}: {} requests failed",
-                path.name(),
-                new.failed + keep_alive.failed
-            );
-            round.push(PathResult { path, new, keep_alive });
+            let failed = new.failed + keep_alive.failed + bulk.failed;
+            ensure!(failed == 0, "{}: {failed} requests failed", path.name());
+            round.push(PathResult { path, new, keep_alive, bulk });
         }
         if number > 0 {
             rounds.push(round);
@@ -165,9 +177,10 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
 
 /// Creates the services and the standalone container for all paths. Returns the container's
 /// address, to which the client gets a route.
-fn prepare(lab: &Lab) -> Result<String> {
+fn prepare(lab: &Lab, encryption: &str) -> Result<String> {
     let image = image("1");
     wait_ready(lab, 1)?;
+    lab.peer_ok(1, &["network", "settings", "--encryption", encryption])?;
     lab.peer_ok(1, &["node", "update", "--availability", "drain", &format!("node{CLIENT_NODE}")])?;
     let published = |port: u16, protocol: &str| format!("published={port},target=5000,protocol={protocol}");
     let create = |name: &str, replicas: &str, constraint: &str, ports: &[String]| {
@@ -190,7 +203,15 @@ fn prepare(lab: &Lab) -> Result<String> {
     // Direct path: node 1 only forwards the packets to the container, without NAT.
     lab.sh(&format!("ip netns exec {} iptables -I DOCKER-USER -d {container} -j ACCEPT", namespace(1)))?;
     lab.sh(&format!("ip netns exec {} ip route add {container} via {}", namespace(CLIENT_NODE), address(1)))?;
-    for (node, port) in [(1, LOCAL_PORT), (2, LOCAL_PORT), (1, MIXED_PORT), (1, HTTP_AWARE_PORT), (1, DOCKER_PORT)] {
+    let replica_node = address(1);
+    for rule in [
+        format!("-t nat -I PREROUTING -p tcp --dport {NAT_PORT} -j DNAT --to {replica_node}:{DOCKER_PORT}"),
+        format!("-t nat -I POSTROUTING -p tcp -d {replica_node} --dport {DOCKER_PORT} -j MASQUERADE"),
+        format!("-I DOCKER-USER -p tcp -m conntrack --ctorigdstport {NAT_PORT} -j ACCEPT"),
+    ] {
+        lab.sh(&format!("ip netns exec {} iptables {rule}", namespace(2)))?;
+    }
+    for (node, port) in [(1, LOCAL_PORT), (2, LOCAL_PORT), (1, MIXED_PORT), (1, HTTP_AWARE_PORT), (2, NAT_PORT)] {
         let url = format!("http://{}:{port}/", address(node));
         let responds = || run_on_client(lab, &["curl", "-sf", "-m", "5", &url]).is_ok();
         wait_until(&format!("{url} responds"), TIMEOUT, responds)?;
@@ -227,10 +248,10 @@ fn new_connections(lab: &Lab, from: &str, target: &str, config: &MeshBenchConfig
     })
 }
 
-fn keep_alive_connections(lab: &Lab, target: &str, config: &MeshBenchConfig) -> Result<Measurement> {
-    let (duration, url) = (format!("{}s", config.seconds), format!("http://{target}/"));
+fn keep_alive_connections(lab: &Lab, url: &str, connections: &str, config: &MeshBenchConfig) -> Result<Measurement> {
+    let duration = format!("{}s", config.seconds);
     let stopwatch = CpuStopwatch::start()?;
-    let output = run_on_client(lab, &["wrk", "-t", "1", "-c", CONNECTIONS, "-d", &duration, "--latency", &url])?;
+    let output = run_on_client(lab, &["wrk", "-t", "1", "-c", connections, "-d", &duration, "--latency", url])?;
     let cpu_s = stopwatch.cpu_seconds()?;
     let per_second = number_after(&output, "Requests/sec:")?;
     let completed = per_second * config.seconds as f64;
@@ -274,17 +295,45 @@ fn milliseconds_after(text: &str, key: &str) -> Result<f64> {
 
 impl MeshReport {
     /// Returns the median of `metric` over all rounds. `metric` receives the results of `path` and
-    /// of the direct path.
-    fn median_of(&self, path: RequestPath, metric: impl Fn(&PathResult, &PathResult) -> f64) -> f64 {
-        let extract = |round: &Vec<PathResult>| Some(metric(round.iter().find(|r| r.path == path)?, round.first()?));
+    /// of `baseline`.
+    fn median_against(
+        &self,
+        path: RequestPath,
+        baseline: RequestPath,
+        metric: impl Fn(&PathResult, &PathResult) -> f64,
+    ) -> f64 {
+        let extract = |round: &Vec<PathResult>| {
+            let result = |path| round.iter().find(|result| result.path == path);
+            Some(metric(result(path)?, result(baseline)?))
+        };
         median(self.rounds.iter().filter_map(extract))
+    }
+
+    /// Like [`Self::median_against`], with the direct path as the baseline.
+    fn median_of(&self, path: RequestPath, metric: impl Fn(&PathResult, &PathResult) -> f64) -> f64 {
+        self.median_against(path, RequestPath::Direct, metric)
+    }
+
+    /// Compares the throughput to a remote replica with that of plain NAT.
+    fn remote_summary(&self) -> String {
+        let ratio = |load: fn(&PathResult) -> Measurement| {
+            let metric = |remote: &PathResult, nat: &PathResult| load(remote).per_second / load(nat).per_second;
+            self.median_against(RequestPath::Remote, RequestPath::Nat, metric)
+        };
+        format!(
+            "\nThroughput to a remote replica vs. plain NAT, with encryption {}: new connections {:.2}, keep-alive {:.2}, bulk {:.2}\n",
+            self.config.encryption,
+            ratio(|result| result.new),
+            ratio(|result| result.keep_alive),
+            ratio(|result| result.bulk),
+        )
     }
 
     /// Renders the results as a Markdown table.
     pub fn table(&self) -> String {
         let plane = if self.userspace { "userspace" } else { "kernel" };
         let mut text = format!(
-            "| {plane} path | new connections: req/s, p99 ms | CPU s / 10k | vs. direct | keep-alive: req/s, p99 ms | CPU s / 10k | vs. direct | goal (CPU of new connections vs. direct) |\n|---|---|---|---|---|---|---|---|\n"
+            "| {plane} path | new connections: req/s, p99 ms | CPU s / 10k | vs. direct | keep-alive: req/s, p99 ms | CPU s / 10k | vs. direct | bulk: MB/s | goal (CPU of new connections vs. direct) |\n|---|---|---|---|---|---|---|---|---|\n"
         );
         for path in RequestPath::ALL {
             let path_median = |extract: fn(&PathResult) -> f64| self.median_of(path, |result, _| extract(result));
@@ -295,7 +344,7 @@ impl MeshReport {
                 format!("<= {goal} {}", if ratio <= goal { "reached" } else { "MISSED" })
             });
             text += &format!(
-                "| {} | {:.0}, {:.1} | {:.2} | {ratio:.2} | {:.0}, {:.1} | {:.2} | {keep_alive_ratio:.2} | {goal} |\n",
+                "| {} | {:.0}, {:.1} | {:.2} | {ratio:.2} | {:.0}, {:.1} | {:.2} | {keep_alive_ratio:.2} | {:.0} | {goal} |\n",
                 path.name(),
                 path_median(|r| r.new.per_second),
                 path_median(|r| r.new.p99_ms),
@@ -303,18 +352,20 @@ impl MeshReport {
                 path_median(|r| r.keep_alive.per_second),
                 path_median(|r| r.keep_alive.p99_ms),
                 path_median(|r| r.keep_alive.cpu_s_per_10k),
+                path_median(|r| r.bulk.per_second),
             );
         }
-        text
+        text + &self.remote_summary()
     }
 
     /// Returns the results of every round as JSON.
     pub fn json(&self) -> Value {
         let to_json =
             |f: &Measurement| json!({"per_second": f.per_second, "p99_ms": f.p99_ms, "cpu_s_per_10k": f.cpu_s_per_10k});
-        let path_json = |r: &PathResult| json!({"path": r.path.name(), "new": to_json(&r.new), "keep_alive": to_json(&r.keep_alive)});
+        let path_json = |r: &PathResult| json!({"path": r.path.name(), "new": to_json(&r.new), "keep_alive": to_json(&r.keep_alive), "bulk": to_json(&r.bulk)});
         json!({
             "mesh": if self.userspace { "userspace" } else { "kernel" },
+            "encryption": self.config.encryption,
             "requests": self.config.requests,
             "seconds": self.config.seconds,
             "rounds": self.rounds.iter().map(|round| round.iter().map(path_json).collect::<Vec<_>>()).collect::<Vec<_>>(),

@@ -3,7 +3,7 @@
 //!
 //! These are shorter runs of `lab scenarios` and `lab mesh-faults`.
 
-use crate::support::Cluster;
+use crate::support::{Cluster, get};
 use netsim::lab::address;
 use netsim::lab::load::faults::{self, Fault};
 use netsim::lab::load::scenarios::{self, LoadScenario, ScenarioConfig};
@@ -203,5 +203,45 @@ fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
         );
         assert!(result.report.succeeded > 0, "every load should have successful requests");
     }
+    cluster.tear_down();
+}
+
+/// A firewall drops the tunnel's packets to node 2, but lets the agents' QUIC packets pass.
+#[test]
+fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
+    let Some(cluster) = Cluster::up_with_mesh(3, "kernel") else { return };
+    cluster.create(1, "everywhere", 9_060, &["--mode", "global"]);
+    cluster.create(1, "pinned", 9_061, &["--constraint", "node.hostname==node2"]);
+    let wait_for_routes = |service: &str, path: &str, replicas: usize| {
+        cluster.wait_until(1, &format!("{service} has {replicas} replicas on the {path} path"), || {
+            let table = cluster.peer(1, &["mesh", "ls", "--filter", &format!("service={service}")]);
+            table.lines().filter(|row| row.contains(path) && row.contains("routable")).count() == replicas
+        });
+    };
+    let responders = |port: u16| (0..12).map(|_| get(1, port).unwrap()).collect::<BTreeSet<String>>().len();
+    let nft = |script: &str| {
+        let output = cluster.lab.exec(2, &["nft".to_owned(), script.to_owned()]).unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    wait_for_routes("everywhere", "kernel", 3);
+    wait_for_routes("pinned", "kernel", 1);
+    assert_eq!((responders(9_060), responders(9_061)), (3, 1));
+    // Full-size segments must fit the smaller MTU of the ingress network.
+    let url = format!("http://{}:9061/large", address(1));
+    let download = cluster.lab.exec(3, &["curl", "-sf", "-m", "30", &url].map(str::to_owned)).unwrap();
+    assert_eq!(download.stdout.len(), 1_000_000);
+
+    // The first four bytes of a WireGuard packet hold its message type.
+    nft("table ip firewall { chain input { type filter hook prerouting priority raw; \
+         udp dport 7373 @th,64,32 { 0x01000000, 0x02000000, 0x03000000, 0x04000000 } drop; }; }");
+    cluster.wait_until(1, "the status names node 2", || cluster.peer(1, &["status"]).contains("cannot reach node2"));
+    wait_for_routes("everywhere", "kernel", 2);
+    wait_for_routes("pinned", "userspace", 1);
+    assert_eq!((responders(9_060), responders(9_061)), (2, 1));
+
+    nft("delete table ip firewall");
+    wait_for_routes("everywhere", "kernel", 3);
+    wait_for_routes("pinned", "kernel", 1);
+    assert_eq!((responders(9_060), responders(9_061)), (3, 1));
     cluster.tear_down();
 }
