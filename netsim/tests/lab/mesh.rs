@@ -153,6 +153,17 @@ fn userspace_mesh_balances_udp_and_loses_nothing_during_update() {
     assert_no_datagram_is_lost(Cluster::up_with_mesh(3, "userspace"));
 }
 
+/// Without the kernel data plane, no rules would filter the traffic from the ingress network.
+#[test]
+fn node_with_userspace_mesh_has_no_ingress_address() {
+    let Some(cluster) = Cluster::up_with_mesh(1, "userspace") else { return };
+    cluster.create(1, "web", 9_062, &[]);
+    cluster.wait_response(1, 9_062);
+    let output = cluster.lab.exec(1, &["ip", "addr", "show", "peer-ingress"].map(str::to_owned)).unwrap();
+    assert!(output.status.success() && !String::from_utf8_lossy(&output.stdout).contains("inet "), "{output:?}");
+    cluster.tear_down();
+}
+
 /// Uses the default data plane, in which the kernel forwards the layer 4 port.
 #[test]
 fn no_request_fails_while_services_scale_and_update_and_agents_restart() {

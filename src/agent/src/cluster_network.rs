@@ -46,7 +46,8 @@ pub async fn start(
     } else if is_in_another_namespace(&config.engine).await == Some(true) {
         Err(UnavailableReason::ForeignEngine)
     } else {
-        let config = RouterConfig { data_dir: config.data_dir.clone(), listen: config.listen, advertise, node };
+        let config =
+            RouterConfig { data_dir: config.data_dir.clone(), listen: config.listen, advertise, node, accepts_ingress };
         RouterHandle::start(config, events, stop).await.map_err(UnavailableReason::from)
     };
     match started {

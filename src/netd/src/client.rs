@@ -30,6 +30,9 @@ pub struct RouterConfig {
     pub advertise: SocketAddr,
     /// The local node.
     pub node: NodeId,
+    /// True if the node uses the kernel data plane, whose rules filter the traffic between the node
+    /// and the ingress network. Otherwise the node gets no address on that network.
+    pub accepts_ingress: bool,
 }
 
 /// The reason why this node cannot take part in the cluster network.

@@ -171,11 +171,15 @@ impl Links {
     }
 
     /// Creates or repairs the link to the node. Returns true if it is new, and thus has no routes.
-    pub async fn connect_ingress(&self, ingress: Ingress) -> io::Result<bool> {
+    /// The node's end gets its address and its route only with `connects_host`.
+    pub async fn connect_ingress(&self, ingress: Ingress, connects_host: bool) -> io::Result<bool> {
         let Ingress { subnet, host, router } = ingress;
         let [host_address, router_address] = [host, router].map(|address| Ipv4Net::new_assert(address, 31));
-        let alias = format!("{router} in {subnet}");
+        let alias = format!("{router} in {subnet}{}", if connects_host { "" } else { ", router only" });
         let (link, is_new) = self.ensure_pair(INGRESS_LINK, INGRESS_INTERFACE, router_address, alias).await?;
+        if !connects_host {
+            return Ok(is_new);
+        }
         self.host.add_address(&link, host_address).await?;
         let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(subnet.network(), subnet.prefix_len());
         let route = route.output_interface(link.index).gateway(router).pref_source(host).build();

@@ -320,7 +320,8 @@ impl Router {
         let names = networks.iter().copied().map(bridge_name).chain(ingress.map(|_| INGRESS_LINK.to_owned()));
         let mut result = self.links.retain(&names.collect()).await.context("cannot delete an unused link");
         if let Some(ingress) = ingress {
-            let is_new = self.links.connect_ingress(ingress).await.context("cannot set up the ingress network");
+            let is_new = self.links.connect_ingress(ingress, self.settings.config.accepts_ingress).await;
+            let is_new = is_new.context("cannot set up the ingress network");
             self.are_routes_known &= matches!(is_new, Ok(false));
             result = result.and(is_new.map(drop));
         }

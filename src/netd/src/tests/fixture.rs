@@ -162,7 +162,13 @@ impl Node {
     }
 
     pub fn try_start(&self, data_dir: PathBuf) -> Result<(RouterHandle, mpsc::Receiver<NetworkEvent>), Unavailable> {
-        let config = RouterConfig { data_dir, listen: self.endpoint, advertise: self.endpoint, node: self.id };
+        let config = RouterConfig {
+            data_dir,
+            listen: self.endpoint,
+            advertise: self.endpoint,
+            node: self.id,
+            accepts_ingress: true,
+        };
         let (sender, events) = mpsc::channel(10_000);
         Ok((self.run(supervisor::start(config, DAEMON_ARGS, sender, CancellationToken::new()))?, events))
     }
