@@ -77,9 +77,10 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
     assert_eq!(cli.running_images("st_web", 3).await, ["demo/greeter:1"; 3]);
 
     cli.run(0, "stack rm st").await;
-    for kind in ["service", "secret", "config", "network"] {
+    for kind in ["service", "secret", "config"] {
         cli.wait_for_output(1, &format!("{kind} ls -q"), str::is_empty).await;
     }
+    cli.wait_for_output(1, "network ls --format {{.Name}}", |names| names == "ingress\n").await;
     // The name of a removed secret can be reused with different content.
     cli.write_file("token", "another");
     cli.run(1, "secret create st_token token").await;

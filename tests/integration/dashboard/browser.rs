@@ -472,7 +472,7 @@ const TASKS: usize = 5_000;
 fn small_snapshot() -> Map<String, Value> {
     let mut snapshot = Map::from_iter([(
         "cluster".to_owned(),
-        json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null}),
+        json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null, "unreachable": []}),
     )]);
     for (n, status) in ["ready", "suspect", "down"].into_iter().enumerate() {
         let node = json!({"id": format!("n{n}"), "name": format!("node{n}"), "status": status, "lastSeen": (n > 0).then_some(1_700_000_000_000u64),
@@ -510,7 +510,7 @@ fn small_snapshot() -> Map<String, Value> {
 fn large_snapshot() -> Map<String, Value> {
     let mut snapshot = Map::from_iter([(
         "cluster".to_owned(),
-        json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null}),
+        json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null, "unreachable": []}),
     )]);
     for n in 0..NODES {
         snapshot.insert(

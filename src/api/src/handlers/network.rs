@@ -23,7 +23,7 @@ use peer_core::view::NetworkView;
 use peer_engine::docker::networks::MTU;
 use peer_model::engine::LABEL_NETWORK;
 use peer_model::ids::{NodeId, ObjectId};
-use peer_model::network::INGRESS_NETWORK;
+use peer_model::network::{INGRESS_NETWORK, NETWORK_MTU};
 use peer_model::object::ObjectKind;
 use peer_model::spec::HOST_NETWORK;
 use serde::Serialize;
@@ -233,9 +233,10 @@ fn validate_spec(spec: &NetworkCreateRequest, is_encrypted: bool) -> Result<Vec<
         return Err(ApiError::invalid_field("Options", "expected an object whose values are strings"));
     }
     let mut messages = Vec::new();
-    for key in spec.options.iter().flat_map(|options| options.keys()) {
+    for (key, value) in spec.options.iter().flatten() {
         match key.as_str() {
-            MTU => {}
+            MTU if value.parse().is_ok_and(|mtu: u16| (1..=NETWORK_MTU).contains(&mtu)) => {}
+            MTU => messages.push(format!("option {key}={value} has no effect: the cluster network's MTU is at most {NETWORK_MTU}")),
             "encrypted" if is_encrypted => {}
             "encrypted" => messages.push(
                 "option encrypted has no effect: this cluster does not encrypt traffic between nodes; to encrypt all networks, run `peer network settings --encryption on`".to_owned(),
