@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests use real clocks and files")]
 
+mod attachments;
 mod bench;
 mod chaos;
 mod demo_command;
