@@ -198,12 +198,17 @@ impl DockerEngine {
     ) -> Result<NetworkGuard, OpError> {
         let state = &self.inner.networks;
         let mut guard = NetworkGuard { engine: self.clone(), names: Vec::new() };
+        if networks.is_empty() {
+            return Ok(guard);
+        }
+        // One lock for all networks lets each container start as soon as its own bridges exist.
+        let lock = state.change_lock.lock().await;
         for network in networks {
-            let _lock = state.change_lock.lock().await;
             self.ensure_network(owner, network).await?;
             state.reserved.lock().unwrap_or_else(PoisonError::into_inner).push(network.name.clone());
             guard.names.push(network.name.clone());
         }
+        drop(lock);
         let routed = networks.iter().filter(|network| network.overlay.is_some());
         try_join_all(routed.map(|network| self.connect_router(network))).await?;
         Ok(guard)
