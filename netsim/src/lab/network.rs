@@ -115,6 +115,16 @@ impl Lab {
         self.sh(&format!("ip link set {} {}", veth_name(node), if up { "up" } else { "down" }))
     }
 
+    /// Makes the link of a node silently drop packets of more than `mtu` bytes. The node's own
+    /// interface keeps its MTU.
+    pub fn set_path_mtu(&self, node: usize, mtu: u16) -> Result<()> {
+        // Packets that use segmentation offload would be exempt from the limit.
+        for sender in 1..=self.config.nodes {
+            self.sh(&format!("ip -n {} link set eth0 gso_max_segs 1", namespace(sender)))?;
+        }
+        self.sh(&format!("ip link set {} mtu {mtu}", veth_name(node)))
+    }
+
     /// Silently drops all packets between two nodes, in both directions.
     pub fn cut(&self, a: usize, b: usize) -> Result<()> {
         ensure!(a != b, "a node cannot be cut from itself");

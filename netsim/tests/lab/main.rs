@@ -14,5 +14,6 @@ mod docker_socket;
 mod faults;
 mod lifecycle;
 mod mesh;
+mod network;
 mod setup_teardown;
 mod support;

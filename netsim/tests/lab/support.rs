@@ -169,7 +169,7 @@ impl Cluster {
                 .chain(tasks)
                 .map(|o| format!("{}{}", String::from_utf8_lossy(&o.stdout), String::from_utf8_lossy(&o.stderr)))
                 .collect();
-            panic!("{error}\n{}", outputs.join("\n"));
+            panic!("{error}\n{}\n{}", outputs.join("\n"), self.log_tails());
         }
     }
 
@@ -232,6 +232,24 @@ impl Cluster {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
+    /// Runs a shell script on a node and returns stdout. Panics if the script fails.
+    #[track_caller]
+    pub fn run(&self, node: usize, script: &str) -> String {
+        let output = self.lab.exec(node, &["bash", "-c", script].map(str::to_owned)).unwrap();
+        assert!(output.status.success(), "`{script}` on node {node}: {output:?}\n{}", self.log_tails());
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// Returns the end of every agent's log.
+    pub fn log_tails(&self) -> String {
+        let tail = |node: usize| {
+            let log = std::fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            format!("node {node}:\n{}\n", lines[lines.len().saturating_sub(15)..].join("\n"))
+        };
+        (1..=self.lab.config.nodes).map(tail).collect()
+    }
+
     /// Runs a shell script in a container of the busybox image.
     pub fn try_exec(&self, node: usize, container: &str, script: &str) -> Output {
         self.lab.exec(node, &["docker", "exec", container, "sh", "-c", script].map(str::to_owned)).unwrap()
@@ -277,6 +295,17 @@ fn host_resources() -> String {
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
     let output = Command::new("bash").args(["-c", &commands.join("; ")]).env("PATH", path).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// A child process that is killed when this value is dropped.
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // Ignore errors: the process may already have exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }
 
 /// A background loop of requests from outside the cluster. Prints one line per request.

@@ -1,0 +1,105 @@
+//! Checks of addresses, virtual IPs, isolation and encryption.
+
+use super::{BACK, FRONT, Fixture, NODES};
+use crate::support::{KillOnDrop, get};
+use netsim::lab::{address, busybox_image};
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::Ipv4Addr;
+
+pub fn tcp_and_udp_keep_source_address(fixture: &Fixture) {
+    for (service, network) in [("web", FRONT), ("db", BACK)] {
+        let client = fixture.container(2, service);
+        let source = client.address(network).to_string();
+        for server in fixture.addresses(service, network) {
+            client.wait_reaches(server);
+            assert_eq!(client.run(&format!("timeout 5 wget -qO- http://{server}:5000/source")), source);
+            assert_eq!(client.run(&format!("/greeter --udp {server} source")), source);
+        }
+    }
+}
+
+pub fn virtual_ip_balances_over_all_tasks(fixture: &Fixture) {
+    let expected = NODES.map(|node| format!("Hello from greeter 1 host-node{node}"));
+    for request in ["timeout 5 wget -qO- http://web:5000/", "/greeter --udp web hello"] {
+        // The chance that 50 random choices miss one of three tasks is below 1e-8.
+        let responses = fixture.container(3, "web").run(&format!("for n in $(seq 50); do {request} || exit 1; done"));
+        assert_eq!(responses.lines().map(str::to_owned).collect::<BTreeSet<_>>(), expected.clone().into());
+    }
+}
+
+pub fn networks_are_isolated_even_with_forged_address(fixture: &Fixture) {
+    let attacker = fixture.container(1, "db");
+    let (own, forged) = (attacker.address(BACK), format!("{FRONT}.200").parse::<Ipv4Addr>().unwrap());
+    // The attacker sends directly to its router, which has the last host address.
+    let setup = format!("ip route add {FRONT}.0/24 via {BACK}.254 && ip address add {forged}/32 dev lo");
+    attacker.run(&setup);
+    let member = fixture.container(1, "web");
+    for target in fixture.addresses("web", FRONT).into_iter().chain(member.resolve("web")) {
+        attacker.send_logged(own, target, "intruder");
+        attacker.send_logged(forged, target, "intruder");
+    }
+    for node in NODES {
+        let victim = fixture.container(node, "web");
+        member.send_logged(member.address(FRONT), victim.address(FRONT), "member");
+        victim.wait_logged("member");
+        assert!(!victim.log().contains("intruder"), "a datagram crossed networks to node {node}");
+    }
+    let registry = format!("timeout 2 wget -qO- http://{}:5555/v2/", address(254));
+    assert!(member.succeeds(&registry), "an ordinary network should reach the outside");
+    assert!(!attacker.succeeds(&registry), "an internal network should not reach the outside");
+}
+
+pub fn full_subnet_leaves_task_pending(fixture: &Fixture) {
+    // A /29 has four free addresses, and the virtual IP takes one.
+    fixture.run(1, "peer network create --subnet 10.203.0.0/29 tiny");
+    fixture.run(1, &format!("peer service create -d --name crowd --replicas 4 --network tiny {}", busybox_image()));
+    fixture.wait_until(1, "three tasks run and one is pending for lack of an address", || {
+        let tasks = fixture.tasks(1, "crowd");
+        tasks.iter().filter(|task| task.state == "Running").count() == 3
+            && tasks.iter().any(|task| task.state == "Pending" && task.error.contains("tiny has no free address"))
+    });
+    fixture.peer(1, &["service", "rm", "crowd"]);
+}
+
+pub fn overlapping_subnet_is_refused(fixture: &Fixture) {
+    let (of_nodes, of_front) = (format!("{}/24", address(0)), format!("{FRONT}.128/25"));
+    for (subnet, reason) in [(of_nodes, "already uses"), (of_front, "network front")] {
+        let output = fixture.try_peer(2, &["network", "create", "--subnet", &subnet, "clash"]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(&subnet) && error.contains(reason), "{output:?}");
+    }
+}
+
+/// The capture without encryption shows that the capture would find the payload.
+pub fn payload_is_visible_only_without_encryption(fixture: &Fixture) {
+    assert!(!capture_shows_payload(fixture), "the payload crossed the link in clear");
+    fixture.run(1, "peer network settings --encryption off");
+    fixture.wait_until(1, "the payload crosses the link in clear", || capture_shows_payload(fixture));
+    fixture.wait_connected();
+}
+
+/// Captures the packets between nodes 1 and 2 during requests between tasks and to a published port.
+fn capture_shows_payload(fixture: &Fixture) -> bool {
+    let (file, log) = (fixture.lab.config.dir.join("capture"), fixture.lab.config.dir.join("capture.log"));
+    let tcpdump = format!("tcpdump -i eth0 -Z root -U --immediate-mode -B 16384 -w - host {}", address(2));
+    let mut command = fixture.lab.command(1, &tcpdump.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    command.stdout(fs::File::create(&file).unwrap()).stderr(fs::File::create(&log).unwrap());
+    let _tcpdump = KillOnDrop(command.spawn().unwrap());
+    fixture.wait_until(1, "tcpdump captures", || fs::read_to_string(&log).unwrap().contains("listening on"));
+
+    let (client, server) = (fixture.container(1, "web"), fixture.container(2, "web").address(FRONT));
+    client.wait_reaches(server);
+    client.send_logged(client.address(FRONT), server, "Hello from greeter");
+    fixture.wait_until(1, "node 2 responds through node 1", || get(1, 9_000).is_ok_and(|body| body.contains("node2")));
+    // Once the capture has grown by a large response, it also contains the earlier packets.
+    let size = || fs::metadata(&file).unwrap().len();
+    let before = size();
+    fixture.wait_until(1, "the capture contains a large response", || {
+        client.succeeds(&format!("timeout 5 wget -qO /dev/null http://{server}:5000/large"))
+            && size() > before + 500_000
+    });
+    let capture = fs::read(&file).unwrap();
+    let contains = |text: &[u8]| capture.windows(text.len()).any(|window| window == text);
+    contains(b"Hello from greeter") || contains(&[b'x'; 32])
+}
