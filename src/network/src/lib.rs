@@ -20,5 +20,9 @@ pub mod allocator;
 pub mod builder;
 pub mod dns;
 pub mod table;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
 
 pub use table::{Change, NetworkEvent, NetworkTable};

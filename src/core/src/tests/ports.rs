@@ -1,11 +1,11 @@
-//! Tests of published ports and node ports.
+//! Tests of published ports.
 
 use super::*;
 
-/// A node port must be in the local route table before the task is reported as running, so that
-/// other nodes never find the port closed.
+/// The ingress address must be in the local route table before the task is reported as running, so
+/// that other nodes never find the port closed.
 #[test]
-fn node_port_is_routed_before_task_is_reported_running() {
+fn ingress_address_is_routed_before_task_is_reported_running() {
     let mut node = SingleNode::new_leader();
     node.publish("web", "9000/tcp/ingress").unwrap();
     node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
@@ -29,7 +29,7 @@ fn node_port_is_routed_before_task_is_reported_running() {
                     containers[0].state = ContainerState::Running { health: Health::None };
                     containers[0].address = address;
                 }
-                EngineOp::Probe { .. } => assert_eq!(node.core.routes.router_table().node_ports.len(), 1),
+                EngineOp::Probe { .. } => assert_eq!(node.core.routes.router_table().ingress_targets.len(), 1),
                 _ => {}
             }
             node.handle(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
@@ -40,12 +40,11 @@ fn node_port_is_routed_before_task_is_reported_running() {
         }
         node.advance(Duration::from_millis(100));
     }
-    let status = node.core.cluster.store.statuses().next().expect("the task should have a status").clone();
-    let [node_port] = status.node_ports() else { panic!("{status:?}") };
-    let table = node.core.routes.router_table();
-    let to = table.node_ports.get(&(peer_model::spec::Protocol::Tcp, node_port.port));
-    assert_eq!((node_port.target, to.map(|at| at.to_string())), (5000, Some("172.17.0.2:5000".to_owned())));
-    assert!(peer_model::limits::NODE_PORT_RANGE.contains(&node_port.port));
+    assert!(is_running(&node));
+    let task = node.core.cluster.store.tasks().next().unwrap();
+    let from = std::net::SocketAddrV4::new(task.addresses[&ObjectId::ingress(node.core.cluster.id)], 5000);
+    let expected = BTreeMap::from([((spec::Protocol::Tcp, from), "172.17.0.2:5000".parse().unwrap())]);
+    assert_eq!(node.core.routes.router_table().ingress_targets, expected);
 }
 
 /// Regression: an unsupported port was accepted but never served.
@@ -59,10 +58,6 @@ fn unsupported_port_is_rejected_but_stored_spec_still_parses() {
     node.publish("dns", "53/udp/ingress").unwrap();
     let error = node.publish("ours", "7373/udp/ingress").unwrap_err().to_string();
     assert!(error.contains("port 7373/udp cannot be published"), "{error}");
-    for (port, mode) in [(61_000, "ingress"), (64_999, "host")] {
-        let error = node.publish("between", &format!("{port}/tcp/{mode}")).unwrap_err().to_string();
-        assert!(error.contains(&format!("port {port}")) && error.contains("61000-64999"), "{error}");
-    }
     let stored = SPEC.replacen('{', r#"{"EndpointSpec": {"Ports": [{"Protocol": "sctp", "TargetPort": 53}]}, "#, 1);
     assert!(spec::parse(&stored).is_ok(), "a spec stored by an earlier version still parses");
 }

@@ -11,6 +11,8 @@
 
 mod pool;
 mod subnets;
+#[cfg(test)]
+mod tests;
 
 pub use subnets::{SubnetError, SubnetPlan};
 

@@ -1,0 +1,193 @@
+//! Tests of the table that the builder derives, and of the DNS answers from that table.
+
+use crate::builder::{ServiceInput, TableBuilder, TaskInput};
+use crate::dns::{Answer, QueryType, answer};
+use crate::table::{DnsClient, NetworkTable, Target};
+use crate::testing::{node_id, task};
+use ipnet::Ipv4Net;
+use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::network::{Addresses, Subnet};
+use peer_model::node::Liveness;
+use peer_model::task::{DesiredState, Task};
+use peer_model::time::WallTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+/// The networks are 10.1.0.0/24 and 10.2.0.0/24.
+const FRONT: u8 = 1;
+const BACK: u8 = 2;
+/// The last byte of a container on the local node, which is attached to the front network only.
+const CLIENT: u8 = 9;
+const VIRTUAL_IP: u8 = 100;
+
+fn id(network: u8) -> ObjectId {
+    ObjectId::from_u128(network.into())
+}
+
+fn ip(network: u8, host: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, network, 0, host)
+}
+
+fn subnet(network: u8, name: &str) -> (ObjectId, Subnet) {
+    let prefix = Ipv4Net::new_assert(ip(network, 0), 24);
+    let subnet = Subnet {
+        network: id(network),
+        name: name.to_owned(),
+        network_created: WallTime(0),
+        prefix,
+        range: prefix,
+        gateway: ip(network, 1),
+        router: ip(network, 254),
+        reserved: BTreeSet::new(),
+        internal: false,
+        attachable: false,
+    };
+    (id(network), subnet)
+}
+
+/// A replica with the address `ip(network, host)`.
+#[derive(Clone, Copy)]
+struct Replica {
+    host: u8,
+    desired: DesiredState,
+    is_routable: bool,
+    liveness: Liveness,
+}
+
+fn ready(host: u8) -> Replica {
+    Replica { host, desired: DesiredState::Running, is_routable: true, liveness: Liveness::Alive }
+}
+
+fn builder() -> TableBuilder {
+    let mut builder = TableBuilder::new(node_id(1), id(99));
+    builder.set_networks(None, &BTreeMap::from([subnet(FRONT, "Front"), subnet(BACK, "back")]));
+    set_service(&mut builder, 0, FRONT, &["client"], false, &[ready(CLIENT)]);
+    builder
+}
+
+fn set_service(
+    builder: &mut TableBuilder,
+    service: u128,
+    network: u8,
+    names: &[&str],
+    has_vip: bool,
+    replicas: &[Replica],
+) {
+    let on_network = |host| Addresses::from([(id(network), ip(network, host))]);
+    let record = |r: &Replica| Task { desired: r.desired, addresses: on_network(r.host), ..task(r.host.into()) };
+    let tasks: Vec<Task> = replicas.iter().map(record).collect();
+    let tasks = tasks.iter().zip(replicas).map(|(task, replica)| TaskInput {
+        task,
+        node: node_id(if replica.host == CLIENT { 1 } else { 2 }),
+        name: format!("{}.{}.x", names[0], replica.host),
+        hostname: Some(format!("{}-host", names[0])),
+        is_routable: replica.is_routable,
+        liveness: replica.liveness,
+        dns: DnsClient { networks: vec![id(network)], forwards: true },
+    });
+    let virtual_ips = on_network(VIRTUAL_IP);
+    let names = BTreeMap::from([(id(network), names.to_vec())]);
+    let input = ServiceInput { names, virtual_ips: has_vip.then_some(&virtual_ips), tasks: tasks.collect() };
+    builder.update_service(ServiceId::from_u128(service), &input);
+}
+
+fn query<'a>(builder: &'a TableBuilder, name: &str, query_type: QueryType) -> Answer<'a> {
+    answer(builder.table(), ip(FRONT, CLIENT), name, query_type)
+}
+
+/// Returns the last bytes of the addresses that `name` resolves to.
+fn resolve(builder: &TableBuilder, name: &str) -> Vec<u8> {
+    match query(builder, name, QueryType::A) {
+        Answer::Addresses(addresses) => addresses.iter().map(|address| address.octets()[3]).collect(),
+        Answer::Empty => Vec::new(),
+        other => panic!("{name}: {other:?}"),
+    }
+}
+
+fn backends(builder: &TableBuilder) -> Vec<u8> {
+    builder.table().virtual_ips().flat_map(|(_, backends)| backends).map(|address| address.octets()[3]).collect()
+}
+
+#[test]
+fn every_form_of_name_resolves() {
+    let mut builder = builder();
+    set_service(&mut builder, 1, FRONT, &["shop_web", "web"], true, &[ready(10), ready(11)]);
+    for name in ["shop_web", "WEB.", "web.front"] {
+        assert_eq!(resolve(&builder, name), [VIRTUAL_IP], "{name}");
+    }
+    for name in ["tasks.shop_web", "tasks.web", "tasks.web.front", "shop_web-host"] {
+        assert_eq!(resolve(&builder, name), [10, 11], "{name}");
+    }
+    assert_eq!(resolve(&builder, "shop_web.11.x"), [11]);
+    assert_eq!(query(&builder, "11.0.1.10.in-addr.arpa.", QueryType::Ptr), Answer::Name("shop_web.11.x.Front"));
+    assert_eq!(query(&builder, "12.0.1.10.in-addr.arpa.", QueryType::Ptr), Answer::NotFound);
+    assert_eq!(query(&builder, "web", QueryType::Other), Answer::Empty);
+    assert_eq!(query(&builder, "example.com", QueryType::A), Answer::Forward);
+}
+
+#[test]
+fn names_of_another_network_do_not_resolve() {
+    let mut builder = builder();
+    set_service(&mut builder, 1, BACK, &["db"], true, &[ready(10)]);
+    for name in ["db", "db.back", "tasks.db", "db.10.x"] {
+        assert_eq!(query(&builder, name, QueryType::A), Answer::Forward, "{name}");
+    }
+    assert_eq!(query(&builder, "10.0.2.10.in-addr.arpa", QueryType::Ptr), Answer::Forward);
+    let from_remote_task = answer(builder.table(), ip(BACK, 10), "db", QueryType::A);
+    assert_eq!(from_remote_task, Answer::Refuse);
+}
+
+#[test]
+fn only_ready_tasks_receive_traffic_but_all_are_routed() {
+    let mut builder = builder();
+    let starting = Replica { is_routable: false, ..ready(11) };
+    let stopping = Replica { desired: DesiredState::Shutdown, is_routable: false, ..ready(12) };
+    set_service(&mut builder, 1, FRONT, &["web"], true, &[ready(10), starting, stopping]);
+    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![10], vec![10]));
+    assert_eq!((resolve(&builder, "web-host"), resolve(&builder, "web.11.x")), (vec![10], vec![11]));
+    for host in 10..=12 {
+        assert_eq!(builder.table().address(ip(FRONT, host)).unwrap().target, Target::Node(node_id(2)));
+    }
+}
+
+#[test]
+fn service_without_virtual_ip_resolves_to_its_ready_tasks() {
+    let mut builder = builder();
+    set_service(&mut builder, 1, FRONT, &["web"], false, &[ready(10), ready(11)]);
+    assert_eq!(resolve(&builder, "web"), [10, 11]);
+    set_service(&mut builder, 1, FRONT, &["web"], false, &[]);
+    assert_eq!(query(&builder, "web", QueryType::A), Answer::Empty);
+}
+
+#[test]
+fn doubtful_nodes_are_avoided_but_never_empty_a_service() {
+    let mut builder = builder();
+    let on = |liveness, host| Replica { liveness, ..ready(host) };
+    set_service(
+        &mut builder,
+        1,
+        FRONT,
+        &["web"],
+        true,
+        &[ready(10), on(Liveness::Suspect, 11), on(Liveness::Away, 12)],
+    );
+    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![10], vec![10, 12]));
+    set_service(&mut builder, 1, FRONT, &["web"], true, &[on(Liveness::Suspect, 11)]);
+    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![11], vec![11]));
+}
+
+#[test]
+fn shared_alias_lists_both_services_and_changes_reproduce_the_table() {
+    let mut builder = builder();
+    set_service(&mut builder, 1, FRONT, &["blue", "web"], false, &[ready(10)]);
+    set_service(&mut builder, 2, FRONT, &["green", "web"], false, &[ready(11)]);
+    assert_eq!(resolve(&builder, "web"), [10, 11]);
+    builder.update_service(ServiceId::from_u128(1), &ServiceInput::default());
+    assert_eq!(resolve(&builder, "web"), [11]);
+
+    let mut replica = NetworkTable::default();
+    builder.take_changes().into_iter().for_each(|change| drop(replica.apply(change)));
+    assert_eq!(replica.changes_to(builder.table()), []);
+    set_service(&mut builder, 2, FRONT, &["green", "web"], false, &[ready(11)]);
+    assert_eq!(builder.take_changes(), []);
+}
