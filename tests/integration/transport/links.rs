@@ -410,7 +410,7 @@ async fn malformed_packets_and_hellos_do_not_affect_other_links() {
         socket.send_to(&initial, a.addr).unwrap();
     }
     let rogue = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER);
-    for hello in [&b""[..], b"garbage", &[0xb2, 1], &[0xb2, 9, 7], &[0; 5_000]] {
+    for hello in [&b""[..], b"garbage", &[0xb2, 2], &[0xb2, 9, 7], &[0; 5_000]] {
         let conn = rogue.connect(&a).await.unwrap();
         let mut stream = conn.open_uni().await.unwrap();
         let _ = stream.write_all(hello).await;

@@ -127,25 +127,25 @@ mod tests {
     fn encoding_matches_earlier_builds() {
         let id = |n: u128| crate::ids::NodeId::from_u128(n);
         let request = Message::RoutesAppliedRequest { author: id(0x0102), seq: 300 };
-        assert_eq!(encode(&request), [&[0xb2, 1, 7][..], &[0; 14], &[1, 2, 251, 0x2c, 1]].concat());
+        assert_eq!(encode(&request), [&[0xb2, VERSION, 7][..], &[0; 14], &[1, 2, 251, 0x2c, 1]].concat());
         let compare = Message::CompareHash { hash: 0x0102_0304_0506_0708 };
-        assert_eq!(encode(&compare), [0xb2, 1, 10, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(encode(&compare), [0xb2, VERSION, 10, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
         let buckets = Message::MemberHashes { buckets: vec![1, 250, 251, 65_536] };
-        assert_eq!(encode(&buckets), [0xb2, 1, 16, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
+        assert_eq!(encode(&buckets), [0xb2, VERSION, 16, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
         let mixed = (Some("é"), -3i64, true, None::<u8>, i64::MIN);
         let min = [253, 255, 255, 255, 255, 255, 255, 255, 255];
-        assert_eq!(encode(&mixed), [&[0xb2, 1, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat());
+        assert_eq!(encode(&mixed), [&[0xb2, VERSION, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat());
         let addr: std::net::SocketAddr = ([10, 0, 0, 7], 7373).into();
-        assert_eq!(encode(&addr), [0xb2, 1, 0, 10, 0, 0, 7, 251, 0xcd, 0x1c]);
+        assert_eq!(encode(&addr), [0xb2, VERSION, 0, 10, 0, 0, 7, 251, 0xcd, 0x1c]);
         assert_eq!(decode(&encode(&addr), 100), Ok(addr));
         assert_eq!(decode(&encode(&(-3i64, i64::MIN)), 100), Ok((-3i64, i64::MIN)));
     }
 
     #[test]
     fn decode_rejects_huge_declared_length() {
-        let huge_length = [0xb2, 1, 5, 253, 0, 0, 0, 0, 1, 0, 0, 0];
+        let huge_length = [0xb2, VERSION, 5, 253, 0, 0, 0, 0, 1, 0, 0, 0];
         assert!(matches!(decode::<Message>(&huge_length, 100), Err(CodecError::Malformed(_))));
-        let text = [0xb2, 1, 252, 0, 0, 0, 1];
+        let text = [0xb2, VERSION, 252, 0, 0, 0, 1];
         assert!(matches!(decode::<String>(&text, 100), Err(CodecError::Malformed(_))));
     }
 

@@ -157,9 +157,7 @@ fn recorded_stack_service_parses() {
     assert_eq!(spec.update.monitor, Duration::from_secs(5), "the stack omits this field");
     assert_eq!(spec.task.restart.delay, Duration::from_secs(5));
     assert_eq!(spec.ports[0].protocol, Protocol::Tcp, "the stack omits this field");
-    let warnings = warnings(&with_valid_ids(STACK));
-    assert!(warnings[0].starts_with("TaskTemplate.Networks: names resolve only"), "{warnings:?}");
-    assert!(warnings[1].starts_with("EndpointSpec.Mode: dnsrr"), "{warnings:?}");
+    assert_eq!(spec.endpoint_mode, EndpointMode::DnsRr);
 }
 
 #[test]
