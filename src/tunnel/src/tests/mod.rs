@@ -138,15 +138,15 @@ fn agent_port_still_works(lan: &Lan, kinds: [Kind; 2]) {
 
 fn removed_peer_loses_access(lan: &Lan, [first, second]: [Kind; 2]) {
     let [mut a, member, removed] = lan.add_cluster([first, second, second]);
-    let mut stranger = lan.add_node(4, second);
-    stranger.open(adding([&a]));
+    let mut non_member = lan.add_node(4, second);
+    non_member.open(adding([&a]));
     a.exchange_with(&removed);
     a.apply(TunnelChanges { peers: [(removed.id(), None)].into(), ..TunnelChanges::default() });
-    let (target, attackers) = (a.socket(), [removed.socket(), stranger.socket()]);
+    let (target, attackers) = (a.socket(), [removed.socket(), non_member.socket()]);
     assert_dropped(&member.socket(), &target, || attackers.iter().for_each(|attacker| send(attacker, &target)));
     assert!(!sh(&a.router, "ip route").contains(&removed.prefix().to_string()));
-    a.apply(adding([&stranger]));
-    a.exchange_with(&stranger);
+    a.apply(adding([&non_member]));
+    a.exchange_with(&non_member);
 }
 
 fn private_port_is_unreachable(lan: &Lan, kinds: [Kind; 2]) {

@@ -19,7 +19,7 @@ pub struct Socket {
     socket: UdpSocket,
     state: UdpSocketState,
     port: u16,
-    /// The kernel's limit for one send call. `state` lowers its own limit for good after a single
+    /// The kernel's limit for one send call. `state` permanently lowers its limit after a single
     /// batch exceeds the MTU of one path, so that limit is not used.
     max_segments: usize,
 }
