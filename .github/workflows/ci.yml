@@ -42,6 +42,8 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
+      # The test of examples/traefik installs Traefik from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.tier }}

@@ -19,10 +19,13 @@
 //! - `greeter --udp HOST TEXT [SOURCE]` sends a datagram from `SOURCE` and prints the response.
 //! - `greeter --load HOST` resolves `HOST` and sends a request on a new connection, about 30 times
 //!   per second. It prints one line per request, which starts with `FAILED` after an error.
+//! - `greeter --latency HOST` prints the median microseconds of keep-alive requests over a second.
+//! - `greeter --watch NAME` prints the Unix time when `NAME` has two addresses, and again when it
+//!   has one.
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 static STOPPING: AtomicBool = AtomicBool::new(false);
 static ACTIVE_REQUESTS: AtomicUsize = AtomicUsize::new(0);
@@ -65,6 +68,32 @@ fn send_request(host: &str) -> std::io::Result<String> {
     Ok(body.trim().to_owned())
 }
 
+fn median_latency(host: &str) -> std::io::Result<Duration> {
+    let mut stream = TcpStream::connect((host, 5000))?;
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    let (started_at, mut latencies) = (Instant::now(), Vec::new());
+    while started_at.elapsed() < Duration::from_secs(1) {
+        let sent_at = Instant::now();
+        stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
+        // The response fits in one segment.
+        if stream.read(&mut [0; 4096])? == 0 {
+            return Err(std::io::ErrorKind::UnexpectedEof.into());
+        }
+        latencies.push(sent_at.elapsed());
+    }
+    latencies.sort();
+    Ok(latencies[latencies.len() / 2])
+}
+
+fn watch(name: &str) {
+    for expected in [2, 1] {
+        while !(name, 0).to_socket_addrs().is_ok_and(|addresses| addresses.len() == expected) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        println!("{}", SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64());
+    }
+}
+
 fn main() {
     let version = std::env::args().nth(1).unwrap_or_default();
     let mode = std::env::args().nth(2).unwrap_or_default();
@@ -76,6 +105,8 @@ fn main() {
             let source = std::env::args().nth(4).unwrap_or("0.0.0.0".to_owned());
             return println!("{}", send_datagram(host, &text, &source).unwrap().trim());
         }
+        ("--latency", host) => return println!("{}", median_latency(host).unwrap().as_micros()),
+        ("--watch", name) => return watch(name),
         ("--load", host) => loop {
             println!("{}", send_request(host).unwrap_or_else(|error| format!("FAILED: {error}")));
             std::thread::sleep(Duration::from_millis(30));

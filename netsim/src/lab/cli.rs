@@ -7,6 +7,7 @@ use super::load::faults::{self, Fault};
 use super::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use super::load::{self, Load, LoadConfig, Mode};
 use super::mesh_bench::{self, MeshBenchConfig};
+use super::network_bench;
 use super::swarm_bench::{self, SwarmBenchConfig};
 use super::{Lab, LabConfig, address, image};
 use anyhow::{Context, Result, ensure};
@@ -253,6 +254,18 @@ pub enum LabCommand {
         #[arg(long)]
         json: Option<PathBuf>,
     },
+    /// Compare the cluster network, plain and encrypted, with Swarm's overlay (starts its own lab)
+    NetworkBench {
+        /// Number of measured rounds
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+        /// Duration of each throughput measurement
+        #[arg(long, default_value_t = 3)]
+        seconds: u64,
+        /// Path of the peer binary (default: next to this program)
+        #[arg(long, env = "PEER_BIN")]
+        peer: Option<PathBuf>,
+    },
     /// Inject random faults under load, heal them, and check the simulator's invariants (starts its
     /// own lab)
     Chaos {
@@ -325,6 +338,7 @@ impl LabCommand {
             | LabCommand::Scenarios { .. }
             | LabCommand::MeshFaults { .. }
             | LabCommand::MeshBench { .. }
+            | LabCommand::NetworkBench { .. }
             | LabCommand::Check
             | LabCommand::Watchdog
             | LabCommand::Status
@@ -440,6 +454,10 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         }
         return Ok(());
     }
+    if let LabCommand::NetworkBench { rounds, seconds, peer } = command {
+        print!("{}", network_bench::run(dir, peer_binary(peer)?, rounds, seconds)?);
+        return Ok(());
+    }
     if let LabCommand::Up { nodes, no_agents, mesh, peer } = command {
         let peer = if no_agents { None } else { Some(peer_binary(peer)?) };
         println!("Starting {nodes} nodes in {} ...", dir.display());
@@ -481,6 +499,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         | LabCommand::Scenarios { .. }
         | LabCommand::MeshFaults { .. }
         | LabCommand::MeshBench { .. }
+        | LabCommand::NetworkBench { .. }
         | LabCommand::Check
         | LabCommand::Watchdog => {}
         LabCommand::Load { nodes, port, idle: Some(count), .. } => {

@@ -7,7 +7,7 @@
 //! - Two paths under `/run` are hard-coded, so each gets a private tmpfs.
 //! - tini runs as pid 1, so that one SIGKILL stops the engine and all of its containers.
 
-use super::process::{kill, running_pid, sh, sh_ok, write_pid_file};
+use super::process::{kill, running_pid, search_path, sh, sh_ok, write_pid_file};
 use super::wait_until;
 use super::{CGROUP, Lab, STARTUP_TIMEOUT, SUBNET, http, namespace};
 use anyhow::{Context, Result, bail};
@@ -17,6 +17,9 @@ use std::time::Duration;
 
 /// An engine that is busy but not hung responds within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Environment variable with directories that contain another version of `dockerd`. If it is set,
+/// the nodes with even numbers run that version.
+const OTHER_ENGINE_ENV: &str = "PEERLAB_OTHER_ENGINE_PATH";
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpuacct";
 
 fn cpu_group(node: usize) -> PathBuf {
@@ -51,8 +54,10 @@ impl Lab {
              -H unix://{node_dir}/docker.sock --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
         );
         let log = fs::File::create(self.engine_log(node))?;
+        let other_engine = std::env::var(OTHER_ENGINE_ENV).ok().filter(|_| node.is_multiple_of(2));
         let mut launcher = self
             .marked_command("setsid")
+            .envs(other_engine.map(|dirs| ("PATH", format!("{dirs}:{}", search_path()))))
             .args(["nsenter", &format!("--net=/var/run/netns/{}", namespace(node))])
             .args(["unshare", "-m", "-u", "-i", "-p", "-f", "--kill-child", "--propagation", "private"])
             .args(["bash", "-c", &script])

@@ -9,7 +9,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const PORT: u16 = 5555;
+/// The registry's port.
+pub const PORT: u16 = 5555;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Tag, greeter arguments and extra Dockerfile lines of each test image.

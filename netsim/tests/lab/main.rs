@@ -11,6 +11,7 @@ mod chaos;
 mod demo_command;
 mod docker_cli;
 mod docker_socket;
+mod examples;
 mod faults;
 mod lifecycle;
 mod mesh;

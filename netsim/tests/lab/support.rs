@@ -250,6 +250,19 @@ impl Cluster {
         (1..=self.lab.config.nodes).map(tail).collect()
     }
 
+    /// Drains a node and waits until it runs no container.
+    pub fn drain(&self, node: usize) {
+        self.peer(1, &["node", "update", "--availability", "drain", &format!("node{node}")]);
+        self.wait_until(1, &format!("node {node} is empty"), || self.docker(node, &["ps", "-q"]).is_empty());
+    }
+
+    /// Stops an agent with SIGTERM, starts it again, and waits until it reports all nodes as ready.
+    pub fn restart_agent(&self, node: usize) {
+        self.lab.stop_agent(node).unwrap();
+        self.lab.start_agent(node, None).unwrap();
+        self.wait_ready(node, self.lab.config.nodes);
+    }
+
     /// Runs a shell script in a container of the busybox image.
     pub fn try_exec(&self, node: usize, container: &str, script: &str) -> Output {
         self.lab.exec(node, &["docker", "exec", container, "sh", "-c", script].map(str::to_owned)).unwrap()

@@ -1,5 +1,6 @@
 //! Tests of the cluster network. A lab is slow to start, so each test runs several checks in one.
 
+mod changes;
 mod names;
 mod nodes;
 mod traffic;
@@ -168,6 +169,8 @@ const FAULTS: &[Check] = checks![
     nodes::leave_removes_devices_routes_rules_and_daemon,
 ];
 
+const PLANNED_CHANGES: &[Check] = checks![changes::no_request_between_services_fails];
+
 #[test]
 fn tasks_reach_and_resolve_only_their_own_networks() {
     run(Cluster::up(3), TRAFFIC_AND_NAMES);
@@ -176,4 +179,29 @@ fn tasks_reach_and_resolve_only_their_own_networks() {
 #[test]
 fn network_recovers_from_faults_and_excludes_former_members() {
     run(Cluster::up(3), FAULTS);
+}
+
+#[test]
+fn no_request_between_services_fails_during_planned_changes() {
+    run(Cluster::up(3), PLANNED_CHANGES);
+}
+
+#[test]
+fn one_node_runs_200_networks() {
+    let Some(cluster) = Cluster::up(1) else { return };
+    let fixture = Fixture(cluster);
+    // Ten services with twenty networks each need fewer containers than one service per network.
+    for service in 0..10 {
+        let networks: Vec<String> = (0..20).map(|number| format!("net{service}-{number}")).collect();
+        for network in &networks {
+            fixture.peer(1, &["network", "create", network]);
+        }
+        fixture.create_service(&format!("s{service}"), &format!("--network {}", networks.join(" --network ")));
+    }
+    for service in 0..10 {
+        let request = format!("timeout 5 wget -qO- http://s{service}.net{service}-$n:5000/");
+        let task = fixture.container(1, &format!("s{service}"));
+        task.run(&format!("for n in $(seq 0 19); do {request} || exit 1; done"));
+    }
+    fixture.0.tear_down();
 }

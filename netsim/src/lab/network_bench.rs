@@ -1,0 +1,163 @@
+//! Benchmark of the cluster network: `lab network-bench`.
+//!
+//! Swarm and peer run side by side on the same three engines. Each round measures Swarm's
+//! unencrypted overlay and peer's two transports, from a task on node 1 to a task on node 2. Ratios
+//! are taken within a round. The services use `dnsrr`, because Swarm's virtual IPs need IPVS.
+
+use super::bench::{median, memory_kib};
+use super::http::request_json;
+use super::{Lab, LabConfig, address, example_images, wait_until};
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use std::fmt::Write;
+use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::{Duration, SystemTime};
+
+const NODES: [usize; 3] = [1, 2, 3];
+const TIMEOUT: Duration = Duration::from_secs(120);
+const PATHS: [&str; 3] = ["Swarm's overlay", "peer, plain", "peer, encrypted"];
+
+/// Results of one path in one round.
+struct Measurement {
+    gbit_per_s: f64,
+    request_us: f64,
+}
+
+/// Runs the benchmark in a new lab and returns the report. `seconds` is the duration of each
+/// throughput measurement.
+pub fn run(dir: PathBuf, peer: PathBuf, rounds: usize, seconds: u64) -> Result<String> {
+    ensure!(rounds > 0 && seconds > 0, "--rounds and --seconds must be at least 1");
+    example_images::build(&["iperf3"])?;
+    let mut lab = Lab::up(LabConfig { nodes: NODES.len(), dir, peer: Some(peer) })?;
+    example_images::import(&lab, &NODES, &["iperf3"])?;
+    let (swarm_client, peer_client) = (deploy_swarm(&lab)?, deploy(&lab, "peer")?);
+    let daemon = lab.network_daemon_pid(3).context("node 3 has no network daemon")?;
+    let (rss_kib, pss_kib) = (memory_kib(daemon, "Rss")?, memory_kib(daemon, "Pss")?);
+
+    let mut results = Vec::new();
+    for _ in 0..rounds {
+        let swarm = measure(&lab, &swarm_client, seconds)?;
+        set_encrypted(&lab, false)?;
+        let plain = measure(&lab, &peer_client, seconds)?;
+        set_encrypted(&lab, true)?;
+        results.push([swarm, plain, measure(&lab, &peer_client, seconds)?]);
+    }
+    let changes_ms = (0..rounds).map(|_| time_backend_change_ms(&lab)).collect::<Result<Vec<_>>>()?;
+    lab.down()?;
+
+    let mut report = format!("Medians of {rounds} rounds\n");
+    writeln!(report, "{:<18}{:>8}{:>10}{:>13}{:>10}", "path", "Gbit/s", "to Swarm", "request, µs", "to Swarm")?;
+    for (index, path) in PATHS.iter().enumerate() {
+        let column = |value: fn(&Measurement, &Measurement) -> f64| {
+            median(results.iter().map(|round| value(&round[index], &round[0])))
+        };
+        writeln!(
+            report,
+            "{path:<18}{:>8.2}{:>10.2}{:>13.0}{:>+10.0}",
+            column(|own, _| own.gbit_per_s),
+            column(|own, swarm| own.gbit_per_s / swarm.gbit_per_s),
+            column(|own, _| own.request_us),
+            column(|own, swarm| own.request_us - swarm.request_us),
+        )?;
+    }
+    let (change_ms, mib) = (median(changes_ms.into_iter()), |kib: u64| kib as f64 / 1024.0);
+    writeln!(report, "From a scale-down request until every node's DNS omits the backend: {change_ms:.0} ms")?;
+    writeln!(report, "Memory of an idle network daemon: {:.1} MiB RSS, {:.1} MiB PSS", mib(rss_kib), mib(pss_kib))?;
+    Ok(report)
+}
+
+/// Runs a shell script on a node and returns its trimmed output.
+fn run_on(lab: &Lab, node: usize, script: &str) -> Result<String> {
+    let output = lab.exec(node, &["bash", "-c", script].map(str::to_owned))?;
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    ensure!(output.status.success(), "{script}: {stdout}{}", String::from_utf8_lossy(&output.stderr));
+    Ok(stdout.trim().to_owned())
+}
+
+fn deploy_swarm(lab: &Lab) -> Result<String> {
+    run_on(lab, 1, &format!("docker swarm init --advertise-addr {}", address(1)))?;
+    let token = run_on(lab, 1, "docker swarm join-token -q worker")?;
+    run_on(lab, 2, &format!("docker swarm join --token {token} {}:2377", address(1)))?;
+    deploy(lab, "docker")
+}
+
+/// Deploys the services with the command-line client `cli`. Returns the client container on node 1.
+fn deploy(lab: &Lab, cli: &str) -> Result<String> {
+    let (image, greeter) = (example_images::name("iperf3"), lab.config.dir.join("image/greeter"));
+    let create = format!(
+        "{cli} service create -d --no-resolve-image --endpoint-mode dnsrr --stop-signal SIGKILL \
+         --mount type=bind,source={},target=/greeter",
+        greeter.display()
+    );
+    let on_node2 = "--constraint node.hostname==node2";
+    run_on(
+        lab,
+        1,
+        &format!(
+            "set -e; {cli} network create --driver overlay {cli}; \
+             {create} --name {cli}-client --network {cli} --mode global {image}; \
+             {create} --name {cli}-iperf --network name={cli},alias=iperf {on_node2} {image}; \
+             {create} --name {cli}-http --network name={cli},alias=http {on_node2} --entrypoint /greeter {image}"
+        ),
+    )?;
+    container(lab, 1, &format!("{cli}-client"))
+}
+
+/// Waits until a container of `service` runs on `node`, and returns its id.
+fn container(lab: &Lab, node: usize, service: &str) -> Result<String> {
+    let mut id = String::new();
+    wait_until(&format!("{service} runs on node {node}"), TIMEOUT, || {
+        let list = format!("docker ps -q --filter label=com.docker.swarm.service.name={service}");
+        id = run_on(lab, node, &list).unwrap_or_default();
+        !id.is_empty()
+    })?;
+    Ok(id)
+}
+
+/// Changes the transport and waits until nodes 1 and 2 use it.
+fn set_encrypted(lab: &Lab, encrypted: bool) -> Result<()> {
+    lab.peer_ok(1, &["network", "settings", "--encryption", if encrypted { "on" } else { "off" }])?;
+    let uses_it = |node: usize| {
+        let status = request_json(&lab.socket(node), "GET", "/peer/status", None);
+        status.is_ok_and(|status| status.to_string().contains(if encrypted { "\"wireguard" } else { "\"vxlan" }))
+    };
+    wait_until("the nodes use the new transport", TIMEOUT, || uses_it(1) && uses_it(2))
+}
+
+fn measure(lab: &Lab, client: &str, seconds: u64) -> Result<Measurement> {
+    let exec = |command: &str| run_on(lab, 1, &format!("docker exec {client} {command}"));
+    wait_until("the servers respond", TIMEOUT, || {
+        exec("/greeter --udp http hello").is_ok() && exec("ping -c1 -W1 iperf").is_ok()
+    })?;
+    let iperf: Value = serde_json::from_str(&exec(&format!("iperf3 --client iperf --time {seconds} --json"))?)?;
+    let bit_per_s = iperf["end"]["sum_received"]["bits_per_second"].as_f64().context("iperf3 reported no result")?;
+    Ok(Measurement { gbit_per_s: bit_per_s / 1e9, request_us: exec("/greeter --latency http")?.parse()? })
+}
+
+/// Removes one of two backends. Returns the time until the last node's DNS server omits it, which
+/// includes replicating the request.
+fn time_backend_change_ms(lab: &Lab) -> Result<f64> {
+    lab.peer_ok(1, &["service", "scale", "peer-http=2"])?;
+    let mut watchers = Vec::new();
+    for node in NODES {
+        let client = container(lab, node, "peer-client")?;
+        let watch = ["docker", "exec", &client, "timeout", "60", "/greeter", "--watch", "http"].map(str::to_owned);
+        let mut child = lab.command(node, &watch).stdout(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(child.stdout.take().context("no pipe")?).lines();
+        lines.next().with_context(|| format!("node {node} does not resolve both backends"))??;
+        watchers.push((child, lines));
+    }
+    let mut service = request_json(&lab.socket(1), "GET", "/services/peer-http", None)?;
+    service["Spec"]["Mode"]["Replicated"]["Replicas"] = 1.into();
+    let path = format!("/services/peer-http/update?version={}", service["Version"]["Index"]);
+    let requested_at = SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
+    request_json(&lab.socket(1), "POST", &path, Some(&service["Spec"]))?;
+    let mut latest = requested_at;
+    for (mut child, mut lines) in watchers {
+        latest = latest.max(lines.next().context("a node still resolves the removed backend")??.parse()?);
+        child.wait()?;
+    }
+    Ok((latest - requested_at) * 1e3)
+}
