@@ -107,9 +107,9 @@ fn stack_deploys_updates_and_is_removed_completely() {
         assert_eq!(String::from_utf8_lossy(&owner.stdout).trim(), "7 8 400");
         let kind = Command::new("stat").args(["-f", "-c", "%T", source]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&kind.stdout).trim(), "tmpfs", "in memory");
-        // These aliases make the engine's embedded DNS server resolve the names.
+        // Aliases in the engine would hide the virtual IP.
         let networks = cli.run(node, &format!("inspect {}", id.trim()));
-        assert!(networks.contains(r#""tasks.st_web""#) && networks.contains(r#""st_back""#), "{networks}");
+        assert!(!networks.contains(r#""tasks.st_web""#) && networks.contains(r#""st_back""#), "{networks}");
     }
     let (succeeded, error) = cli.command(&cli.lab.socket(2), "secret rm st_token");
     assert!(!succeeded && error.contains("in use by the following service: st_web"), "{error}");

@@ -265,8 +265,7 @@ impl Timeouts {
         }
     }
 
-    /// Returns true if both sides closed the connection at most [`RECENTLY_FINISHED_S`] seconds
-    /// ago.
+    /// Returns true if both sides closed the connection at most two seconds ago.
     pub fn recently_finished(&self, entry: &ConntrackEntry) -> bool {
         entry.state == ConnectionState::Finished
             && self.time_wait.saturating_sub(entry.remaining_s) <= RECENTLY_FINISHED_S
