@@ -139,7 +139,7 @@ impl<'a> Inspector<'a> {
 
     /// Returns the version of the latest route table that the data plane has applied.
     pub(crate) fn applied_route_version(self) -> u64 {
-        self.core.routes.applied()
+        self.core.routes.mesh_applied()
     }
 }
 

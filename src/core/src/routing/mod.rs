@@ -232,6 +232,11 @@ impl Routes {
         up_to(&self.mesh_progress).min(up_to(&self.network_progress))
     }
 
+    /// Returns the version of the latest route table that the routing mesh has applied.
+    pub fn mesh_applied(&self) -> u64 {
+        self.mesh_progress.applied
+    }
+
     /// Records that the routing mesh has applied a route table.
     pub fn mark_mesh_applied(&mut self, version: u64) {
         self.mesh_progress.applied = self.mesh_progress.applied.max(version);
