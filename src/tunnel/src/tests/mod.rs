@@ -3,6 +3,7 @@
 //! The tests of the kernel's WireGuard are ignored by default. `scripts/test-kernel-wireguard` runs
 //! them in a virtual machine.
 
+mod benchmark;
 mod testbed;
 
 use crate::TunnelChanges;
