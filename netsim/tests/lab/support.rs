@@ -55,11 +55,11 @@ impl LabSlot {
         }
         let lock = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         // If the runner killed an earlier test, its watchdog may still be tearing down that lab.
-        wait_until("no other lab is up", TIMEOUT, || {
+        let is_free = wait_until("no other lab is up", TIMEOUT, || {
             Lab::remove_orphaned_labs().unwrap();
             !host_resources().contains("peerlab")
-        })
-        .unwrap();
+        });
+        is_free.unwrap_or_else(|error| panic!("{error}; the host has these resources:\n{}", host_resources()));
         let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
         Some(Self { dir, resources_before: host_resources(), _lock: lock })
     }
@@ -301,7 +301,7 @@ fn host_resources() -> String {
         "grep -E 'peerlab|/tmp/(pl|li)[0-9]' /proc/self/mounts",
         "ip netns list",
         "ip -o link | cut -d: -f2",
-        "find /sys/fs/cgroup -name 'peerlab*' -type d",
+        "find /sys/fs/cgroup -maxdepth 2 -name 'peerlab*' -type d",
         "iptables -S 2>/dev/null | grep -i peerlab",
         "ls -d /tmp/pl[0-9]* /tmp/li[0-9]* 2>/dev/null",
     ];
