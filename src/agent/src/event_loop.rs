@@ -1,0 +1,376 @@
+//! The event loop: passes events to the core and executes its effects.
+
+use crate::trace::TraceWriter;
+use crate::{ExitReason, bootstrap, cluster_network};
+use peer_api::agent_handle::Command;
+use peer_api::events::EventLog;
+use peer_api::logs::{self, LogService};
+use peer_api::network_probe::{self, ProbeService};
+use peer_core::Core;
+use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestId};
+use peer_dashboard::node_stats::{self, NodeStats};
+use peer_dashboard::{MetricsRecorder, NoticeCounters};
+use peer_engine::{Bridges, EngineHandle};
+use peer_identity::secret_cipher::SecretCipher;
+use peer_identity::{DataDir, Identity};
+use peer_mesh::DataPlane;
+use peer_model::engine::{EngineEvent, OpId};
+use peer_model::ids::NodeId;
+use peer_model::network::Attachments;
+use peer_netd::RouterHandle;
+use peer_runtime::clock::Clock;
+use peer_storage::{Disk, DiskEvent};
+use peer_transport::{Net, NetEvent};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+/// How often the agent checks whether its certificate needs renewal.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The drivers that the loop controls.
+pub struct Drivers {
+    pub net: Net,
+    pub disk: Disk,
+    pub engine: EngineHandle,
+    pub mesh: Arc<dyn DataPlane>,
+    /// `None` if this node does not take part in the cluster network.
+    pub router: Option<RouterHandle>,
+    /// `None` if the engine has no networks.
+    pub bridges: Option<Bridges>,
+    pub cipher: Arc<SecretCipher>,
+    pub streams: StreamHandlers,
+    /// Keeps the data directory locked.
+    pub dir: DataDir,
+}
+
+/// The handlers of the streams that other agents open, except for the mesh's tunnels.
+#[derive(Clone)]
+pub struct StreamHandlers {
+    pub logs: LogService,
+    pub node_stats: NodeStats,
+    pub probes: ProbeService,
+}
+
+/// The queues from which the loop receives events.
+pub struct Inputs {
+    pub disk: mpsc::UnboundedReceiver<DiskEvent>,
+    pub net: mpsc::Receiver<NetEvent>,
+    pub engine: mpsc::Receiver<EngineEvent>,
+    pub mesh: mpsc::Receiver<MeshEvent>,
+    pub network: mpsc::Receiver<NetworkEvent>,
+    pub attachments: mpsc::Receiver<Attachments>,
+    pub commands: mpsc::Receiver<Command>,
+}
+
+/// The recorders of what the loop does.
+pub struct Observers {
+    pub counters: Arc<NoticeCounters>,
+    pub metrics: Arc<MetricsRecorder>,
+    pub events: EventLog,
+    pub trace: Option<TraceWriter>,
+}
+
+/// The event loop's state: the core and its I/O drivers.
+pub struct EventLoop {
+    identity: Arc<Identity>,
+    core: Core,
+    clock: Clock,
+    drivers: Drivers,
+    observers: Observers,
+    /// The reply channel and tracing span of each request in progress.
+    replies: BTreeMap<RequestId, (oneshot::Sender<Reply>, tracing::Span)>,
+    next_request: u64,
+    exit_reason: Option<ExitReason>,
+    removed: bool,
+    /// Whether this agent received a request to remove its own node.
+    leaving: bool,
+    /// True during the first start, until the first write is durable.
+    bootstrapping: bool,
+}
+
+impl EventLoop {
+    /// Creates the loop. `first_start` is true if the node has never written its state.
+    pub fn new(
+        core: Core,
+        identity: Arc<Identity>,
+        clock: Clock,
+        drivers: Drivers,
+        observers: Observers,
+        first_start: bool,
+    ) -> Self {
+        Self {
+            identity,
+            core,
+            clock,
+            drivers,
+            observers,
+            replies: BTreeMap::new(),
+            next_request: 0,
+            exit_reason: None,
+            removed: false,
+            leaving: false,
+            bootstrapping: first_start,
+        }
+    }
+
+    /// Runs until the core stops or `stop` is cancelled, and then shuts the drivers down.
+    pub async fn run(mut self, mut inputs: Inputs, stop: CancellationToken) -> ExitReason {
+        self.execute_effects();
+        let mut renewal = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
+        renewal.reset();
+        while self.exit_reason.is_none() {
+            let wait = self.core.deadline().map_or(Duration::from_secs(3600), |at| at.since(self.clock.now().mono));
+            // Timers have priority: a late timer makes this node look unhealthy to itself and its
+            // peers.
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                () = tokio::time::sleep(wait) => self.handle_event(Event::Wake),
+                Some(event) = inputs.disk.recv() => self.on_disk(event),
+                Some(event) = inputs.net.recv() => self.on_net(event),
+                Some(event) = inputs.engine.recv() => {
+                    self.observers.metrics.record_engine_event(&event);
+                    self.handle_event(Event::Engine(event));
+                }
+                Some(event) = inputs.mesh.recv() => self.handle_event(Event::Mesh(event)),
+                Some(event) = inputs.network.recv() => self.handle_event(Event::Network(event)),
+                Some(report) = inputs.attachments.recv() => self.handle_event(Event::Attachments(report)),
+                Some(command) = inputs.commands.recv() => self.on_command(command),
+                _ = renewal.tick() => self.renew_certificate(),
+            }
+        }
+        inputs.commands.close();
+        if self.exit_reason == Some(ExitReason::Stopped) {
+            let mut closed = self.drivers.mesh.close();
+            loop {
+                tokio::select! {
+                    () = &mut closed => break,
+                    // Drop new tunnels. The peer then tries another replica, or retries after this
+                    // agent restarts.
+                    Some(event) = inputs.net.recv() => drop(event),
+                }
+            }
+        }
+        self.drivers.net.close().await;
+        if let Some(bridges) = self.drivers.bridges.as_ref().filter(|_| self.removed) {
+            cluster_network::remove_bridges(bridges).await;
+        }
+        if let Some(router) = self.drivers.router.as_ref().filter(|_| self.removed) {
+            router.uninstall().await;
+        }
+        stop.cancel();
+        if self.removed {
+            self.drivers.mesh.uninstall().await;
+        }
+        tracing::debug!(dir = %self.drivers.dir.path().display(), "stopped");
+        self.exit_reason.unwrap_or(ExitReason::Stopped)
+    }
+
+    fn handle_event(&mut self, event: Event) {
+        let now = self.clock.now();
+        self.core.handle(event, now);
+        if let Some(trace) = &mut self.observers.trace {
+            trace.record_state(&self.core, now);
+        }
+        let cluster_events = self.core.take_events(now);
+        self.observers.metrics.record_events(&cluster_events);
+        self.observers.events.add(cluster_events);
+        self.execute_effects();
+    }
+
+    /// Renews the certificate if it is due. Otherwise peers would reject an agent that runs for a
+    /// year without a restart.
+    fn renew_certificate(&mut self) {
+        let renewed =
+            bootstrap::renew(&self.drivers.dir, &self.identity, self.clock.now().wall, true).and_then(|renewed| {
+                let Some(renewed) = renewed.map(Arc::new) else { return Ok(()) };
+                self.drivers.net.replace_identity(renewed.clone())?;
+                tracing::info!("this node's certificate has been renewed");
+                self.identity = renewed;
+                Ok(())
+            });
+        if let Err(error) = renewed {
+            tracing::warn!("cannot renew this node's certificate: {error:#}");
+        }
+    }
+
+    fn on_disk(&mut self, event: DiskEvent) {
+        if self.bootstrapping && matches!(event, DiskEvent::Done(_)) {
+            self.bootstrapping = false;
+            if let Err(error) = bootstrap::mark_complete(&self.drivers.dir) {
+                tracing::warn!(%error, "cannot remove the bootstrap file after the first start");
+            }
+        }
+        self.handle_event(match event {
+            DiskEvent::Done(id) => Event::Persisted(id),
+            DiskEvent::Failed { id, reason } => Event::PersistFailed { id, reason },
+        });
+    }
+
+    fn on_net(&mut self, event: NetEvent) {
+        match event {
+            NetEvent::Message { from, bytes } => {
+                self.observers.metrics.record_received(&bytes);
+                self.handle_event(Event::Message { from, bytes });
+            }
+            NetEvent::LinkUp { node } => tracing::debug!(%node, "connected"),
+            NetEvent::LinkLost { node } => self.handle_event(Event::LinkLost { node }),
+            NetEvent::PortClosed { node } => self.handle_event(Event::AgentStopped { node }),
+            NetEvent::Tunnel { from, send, recv } => self.dispatch_stream(from, send, recv),
+            NetEvent::Rejected { by, removed: true, reason } => {
+                tracing::warn!(%by, "a peer rejected this node as removed from the cluster: {reason}");
+                self.handle_event(Event::RejectedAsRemoved { by });
+            }
+            NetEvent::Rejected { by, removed: false, reason } => {
+                tracing::warn!(%by, reason, "a peer rejected the connection")
+            }
+        }
+    }
+
+    /// Passes an incoming stream to the handler that its first byte selects.
+    fn dispatch_stream(&self, from: NodeId, send: quinn::SendStream, mut recv: quinn::RecvStream) {
+        let (mesh, StreamHandlers { logs, node_stats, probes }) =
+            (self.drivers.mesh.clone(), self.drivers.streams.clone());
+        tokio::spawn(async move {
+            match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
+                Ok(Ok(logs::STREAM_KIND)) => logs.serve(send, recv).await,
+                Ok(Ok(node_stats::STREAM_KIND)) => node_stats.serve(send, recv).await,
+                Ok(Ok(network_probe::STREAM_KIND)) => probes.serve(send, recv).await,
+                Ok(Ok(byte)) => match peer_mesh::TunnelKind::from_byte(byte) {
+                    Some(kind) => mesh.accept_tunnel(kind, from, send, recv),
+                    None => tracing::debug!(%from, byte, "ignoring a stream of an unknown kind"),
+                },
+                // The stream was closed or timed out before its first byte.
+                Ok(Err(_)) | Err(_) => {}
+            }
+        });
+    }
+
+    fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Query(query) => query(&self.core),
+            Command::Request(request, span, reply) => {
+                self.next_request += 1;
+                let id = RequestId(self.next_request);
+                self.replies.insert(id, (reply, span.clone()));
+                self.observers.metrics.start_request(id);
+                self.leaving |= matches!(request, Request::RemoveNode { id, .. } if id == self.identity.node());
+                span.in_scope(|| self.handle_event(Event::Request { id, request }));
+            }
+        }
+    }
+
+    /// Executes the core's pending effects in order.
+    fn execute_effects(&mut self) {
+        while let Some(effect) = self.core.poll_effect() {
+            if let Some(trace) = &mut self.observers.trace {
+                trace.record_effect(&effect, self.clock.now());
+            }
+            match effect {
+                Effect::Send { to, addr, datagram, bytes } => {
+                    self.observers.metrics.record_sent(&bytes);
+                    self.drivers.net.send(to, addr, bytes, datagram);
+                }
+                Effect::Persist { id, writes, is_retry: false } => self.drivers.disk.persist(id, writes),
+                Effect::Persist { id, writes, is_retry: true } => self.drivers.disk.retry_persist(id, writes),
+                Effect::Engine { op, mut operation } => {
+                    self.drivers.cipher.prepare_files(&mut operation);
+                    self.observers.metrics.start_engine_call(op, &operation);
+                    self.span_for_op(op).in_scope(|| self.drivers.engine.submit(op, operation));
+                }
+                Effect::Publish { version, table } => self.drivers.mesh.apply(version, table),
+                Effect::AwaitDrained { task, deregistered_everywhere: everywhere } => {
+                    self.drivers.mesh.await_drained(task, everywhere)
+                }
+                Effect::UpdateNetwork { version, changes } => {
+                    if let Some(router) = &self.drivers.router {
+                        router.update(version, changes);
+                    }
+                }
+                Effect::AwaitNetworkDrained { task, addresses } => {
+                    if let Some(router) = &self.drivers.router {
+                        router.await_drained(task, addresses);
+                    }
+                }
+                Effect::Reply { id, reply } => {
+                    self.observers.metrics.finish_request(id, &reply);
+                    if let Some((reply_sender, span)) = self.replies.remove(&id) {
+                        self.log_accepted_change(&reply, &span);
+                        // The client may have disconnected.
+                        let _ = reply_sender.send(reply);
+                    }
+                }
+                Effect::Ban(nodes) => self.drivers.net.ban(&nodes),
+                Effect::Notice(notice) => self.log_notice(notice),
+                Effect::Stopped => {
+                    self.exit_reason = Some(match (self.removed, self.leaving) {
+                        (false, _) => ExitReason::Stopped,
+                        (true, false) => ExitReason::Removed,
+                        (true, true) => ExitReason::Left,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Returns the tracing span for an engine operation. It names the task and the service change
+    /// that created the task.
+    fn span_for_op(&self, op: OpId) -> tracing::Span {
+        match self.core.query().task_of(op) {
+            Some(task) => {
+                let change = self.core.query().change_of_task(task).unwrap_or_default();
+                tracing::info_span!("engine", %task, change)
+            }
+            None => tracing::Span::none(),
+        }
+    }
+
+    /// Logs an accepted service change in the request's span. The change id links this line to the
+    /// later rollout and task lines.
+    fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
+        let Ok(receipt) = reply else { return };
+        let service = receipt.id.parse().ok().and_then(|id| self.core.query().change_of_service(id));
+        let write_status = receipt.pending().map_or("acknowledged", |warning| warning.message.as_str());
+        if let Some((service, change)) = service {
+            request_span.record("change", &change);
+            request_span.in_scope(|| tracing::info!(service, change, status = write_status, "change accepted"));
+        }
+    }
+
+    fn log_notice(&mut self, notice: Notice) {
+        self.observers.counters.count(&notice);
+        match notice {
+            Notice::NodeUp(node) => tracing::info!(%node, "node is up"),
+            Notice::NodeDown(node) => tracing::warn!(%node, "node is down"),
+            Notice::LeaseAcquired { term } => tracing::info!(term, "this node holds the lease"),
+            Notice::LeaseLost { term } => tracing::info!(term, "this node no longer holds the lease"),
+            Notice::VoterSetChanged { voters } => tracing::info!(?voters, "voter set changed"),
+            Notice::TaskStatus { task, phase, error } => {
+                let change = self.core.query().change_of_task(task).unwrap_or_default();
+                if error.is_empty() {
+                    return tracing::info!(%task, change, phase, "task");
+                }
+                tracing::warn!(%task, change, phase, error, "task");
+            }
+            Notice::RolloutState { service, state, message } => {
+                let change = self.core.query().change_of_service(service).map(|(_, change)| change).unwrap_or_default();
+                // The field name `message` is taken by the log line's own text.
+                tracing::info!(%service, change, state, detail = message, "rollout");
+            }
+            Notice::Removed => {
+                self.removed = true;
+                if self.leaving {
+                    return tracing::info!("this node is leaving the cluster: its containers are stopped");
+                }
+                tracing::error!(
+                    "this node was removed from the cluster: its containers are stopped; to join again it needs a fresh data directory"
+                );
+            }
+            Notice::Warning(text) => tracing::warn!("{text}"),
+        }
+    }
+}
