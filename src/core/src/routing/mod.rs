@@ -11,14 +11,13 @@ pub use deregister::{Deregistrations, MAX_PENDING_CONFIRMATIONS};
 use crate::cluster::{ClusterState, Members, StoreExt};
 use crate::io::Effect;
 use crate::outbox::Outbox;
-use network::NetworkRoutes;
+use network::{NetworkRoutes, NetworkUpdate};
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
 use peer_model::service::Service;
 use peer_model::spec::{PortOptions, PublishedPort};
-use peer_model::task::Task;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
@@ -43,16 +42,6 @@ pub struct Routes {
     network_progress: Progress,
     /// `None` if this node does not take part in the cluster network.
     network: Option<NetworkRoutes>,
-    /// The nodes that do not respond to the router's probes.
-    unreachable: BTreeSet<NodeId>,
-    /// Why the router cannot apply its table.
-    network_failure: Option<String>,
-    /// The nodes whose replicas this node can reach on the ingress network. Includes this node if
-    /// its own replicas are reachable there.
-    ingress_nodes: BTreeSet<NodeId>,
-    /// The nodes whose membership in `ingress_nodes` may have changed.
-    dirty_nodes: BTreeSet<NodeId>,
-    ingress: ObjectId,
     me: NodeId,
     router: Router,
     /// The tasks that can appear in the table: all local tasks, and remote tasks that are routable.
@@ -75,17 +64,11 @@ pub struct Routes {
 impl Routes {
     /// Creates an empty table for the given local node.
     pub fn new(cluster: ClusterId, me: NodeId, support: &NetworkSupport) -> Self {
-        let ingress = ObjectId::ingress(cluster);
         Self {
             version: 0,
             mesh_progress: Progress::default(),
             network_progress: Progress::default(),
-            network: support.available().map(|_| NetworkRoutes::new(me, ingress)),
-            unreachable: BTreeSet::new(),
-            network_failure: None,
-            ingress_nodes: BTreeSet::new(),
-            dirty_nodes: BTreeSet::new(),
-            ingress,
+            network: support.available().map(|_| NetworkRoutes::new(me, ObjectId::ingress(cluster))),
             me,
             router: Router::new(me),
             tasks: BTreeSet::new(),
@@ -141,7 +124,6 @@ impl Routes {
     pub fn node_records_changed(&mut self, node: NodeId) {
         if let Some(network) = &mut self.network {
             network.node_changed(node);
-            self.dirty_nodes.insert(node);
         }
     }
 
@@ -152,13 +134,15 @@ impl Routes {
 
     /// Returns the nodes that do not respond to the router's probes.
     pub fn unreachable(&self) -> &BTreeSet<NodeId> {
-        &self.unreachable
+        static NONE: BTreeSet<NodeId> = BTreeSet::new();
+        self.network.as_ref().map_or(&NONE, NetworkRoutes::unreachable)
     }
 
     /// Replaces the nodes that do not respond to the router's probes, and logs the changes.
     pub fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, cluster: &ClusterState, outbox: &mut Outbox) {
-        let old = std::mem::replace(&mut self.unreachable, nodes);
-        for node in &old ^ &self.unreachable {
+        let Some(network) = &mut self.network else { return };
+        let old = network.replace_unreachable(nodes);
+        for node in &old ^ self.unreachable() {
             self.node_changed(node, &cluster.store);
             if node_liveness(node, &cluster.members) == Liveness::Alive {
                 let name = cluster.store.hostname(node);
@@ -174,17 +158,13 @@ impl Routes {
 
     /// Returns why the router cannot apply its table.
     pub fn network_failure(&self) -> Option<&str> {
-        self.network_failure.as_deref()
+        self.network.as_ref()?.failure()
     }
 
     /// Records the start or the end of a failure of the router, and logs it.
     pub fn set_network_failure(&mut self, failure: Option<String>, outbox: &mut Outbox) {
-        if failure != self.network_failure {
-            outbox.warn(match &failure {
-                Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
-                None => "the cluster network on this node is up to date again".to_owned(),
-            });
-            self.network_failure = failure;
+        if let Some(network) = &mut self.network {
+            network.set_failure(failure, outbox);
         }
     }
 
@@ -259,24 +239,13 @@ impl Routes {
     fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) {
         let Some(network) = &mut self.network else { return };
         let old_ingress = network.table().ingress;
-        let changes = network.update(cluster, &self.unreachable);
+        let NetworkUpdate { changes, ingress_changed } = network.update(cluster);
         let table = network.table();
         if table.ingress != old_ingress {
-            self.dirty_nodes.extend(cluster.store.nodes());
             self.dirty.extend(cluster.store.services().map(|service| service.id));
         }
-        for node in std::mem::take(&mut self.dirty_nodes) {
-            let is_connected = match table.peers.get(&node) {
-                Some(peer) => peer.router.is_some() && !self.unreachable.contains(&node),
-                None => node == self.me && table.ingress.is_some(),
-            };
-            let network = cluster.store.description(node).and_then(|description| description.network.available());
-            let is_usable = is_connected && network.is_some_and(|network| network.accepts_ingress);
-            let changed = if is_usable { self.ingress_nodes.insert(node) } else { self.ingress_nodes.remove(&node) };
-            if changed {
-                self.dirty.extend(cluster.store.tasks_on(node).map(|task| task.service));
-            }
-        }
+        let affected = ingress_changed.into_iter().flat_map(|node| cluster.store.tasks_on(node));
+        self.dirty.extend(affected.map(|task| task.service));
         if changes.iter().any(|change| matches!(change, Change::Ingress(_) | Change::Network(..))) {
             let internal = table.networks.values().filter(|subnet| subnet.internal).map(|subnet| subnet.prefix);
             let subnets =
@@ -328,7 +297,7 @@ impl Routes {
         let task = cluster.store.task(id)?;
         let node = task.node?;
         let container = if node == self.me { worker.current_container(id) } else { None };
-        let liveness = liveness_of(node, &cluster.members, &self.unreachable);
+        let liveness = liveness_of(node, &cluster.members, self.unreachable());
         Some(Endpoint {
             task: id,
             node,
@@ -336,14 +305,8 @@ impl Routes {
             routable: peer_routing::is_routable(task, cluster.store.status_of(task), liveness),
             liveness,
             local_ip: container.and_then(|c| c.address),
-            ingress_ip: self.ingress_ip(task).filter(|_| self.ingress_nodes.contains(&node)),
+            ingress_ip: self.network.as_ref().and_then(|network| network.ingress_ip(task)),
         })
-    }
-
-    /// Returns a task's ingress address, unless the ingress network has moved since.
-    fn ingress_ip(&self, task: &Task) -> Option<Ipv4Addr> {
-        let subnet = self.network_table()?.ingress?.subnet;
-        task.addresses.get(&self.ingress).copied().filter(|ip| subnet.contains(ip))
     }
 
     /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different

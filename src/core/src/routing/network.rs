@@ -4,6 +4,7 @@
 use super::liveness_of;
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::outbox::Outbox;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Subnet, overlaps};
 use peer_model::record::{Key, RevisionId};
@@ -15,6 +16,7 @@ use peer_network::table::{DnsClient, Peer, Transport};
 use peer_network::{Change, NetworkTable};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 /// The length of the id prefix that the engine uses as a container's default hostname.
 const SHORT_ID_LEN: usize = 12;
@@ -22,7 +24,15 @@ const SHORT_ID_LEN: usize = 12;
 /// The network table of a node that takes part in the cluster network, and its inputs.
 pub struct NetworkRoutes {
     me: NodeId,
+    ingress: ObjectId,
     builder: TableBuilder,
+    /// The nodes that do not respond to the router's probes.
+    unreachable: BTreeSet<NodeId>,
+    /// Why the router cannot apply its table.
+    failure: Option<String>,
+    /// The nodes whose replicas this node can reach on the ingress network. Includes this node if
+    /// its own replicas are reachable there.
+    ingress_nodes: BTreeSet<NodeId>,
     /// The tasks that have addresses and have not finished.
     tasks: BTreeSet<(ServiceId, TaskId)>,
     /// The networks of those tasks that are on this node.
@@ -35,12 +45,24 @@ pub struct NetworkRoutes {
     networks_dirty: bool,
 }
 
+/// The result of [`NetworkRoutes::update`].
+pub struct NetworkUpdate {
+    /// The changes of the table, oldest first.
+    pub changes: Vec<Change>,
+    /// The nodes whose replicas became reachable or unreachable on the ingress network.
+    pub ingress_changed: Vec<NodeId>,
+}
+
 impl NetworkRoutes {
     /// Creates an empty table for the local node.
     pub fn new(me: NodeId, ingress: ObjectId) -> Self {
         Self {
             me,
+            ingress,
             builder: TableBuilder::new(me, ingress),
+            unreachable: BTreeSet::new(),
+            failure: None,
+            ingress_nodes: BTreeSet::new(),
             tasks: BTreeSet::new(),
             local_tasks: BTreeMap::new(),
             service_networks: BTreeMap::new(),
@@ -53,6 +75,40 @@ impl NetworkRoutes {
     /// Returns the current table.
     pub fn table(&self) -> &NetworkTable {
         self.builder.table()
+    }
+
+    /// Returns the nodes that do not respond to the router's probes.
+    pub fn unreachable(&self) -> &BTreeSet<NodeId> {
+        &self.unreachable
+    }
+
+    /// Replaces the unreachable nodes and returns the previous ones. The caller must mark the
+    /// affected nodes and services.
+    pub fn replace_unreachable(&mut self, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        std::mem::replace(&mut self.unreachable, nodes)
+    }
+
+    /// Returns why the router cannot apply its table.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Records the start or the end of a failure of the router, and logs it.
+    pub fn set_failure(&mut self, failure: Option<String>, outbox: &mut Outbox) {
+        if failure != self.failure {
+            outbox.warn(match &failure {
+                Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
+                None => "the cluster network on this node is up to date again".to_owned(),
+            });
+            self.failure = failure;
+        }
+    }
+
+    /// Returns a task's ingress address, if this node can reach the task there.
+    pub fn ingress_ip(&self, task: &Task) -> Option<Ipv4Addr> {
+        let (subnet, node) = (self.table().ingress?.subnet, task.node?);
+        let address = task.addresses.get(&self.ingress).copied();
+        address.filter(|ip| subnet.contains(ip) && self.ingress_nodes.contains(&node))
     }
 
     /// Records that a task's record or status was changed or deleted. `old_service` is the service
@@ -89,21 +145,36 @@ impl NetworkRoutes {
         self.networks_dirty = true;
     }
 
-    /// Recomputes the outdated entries and returns the changes of the table.
-    pub fn update(&mut self, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> Vec<Change> {
+    /// Recomputes the outdated entries.
+    pub fn update(&mut self, cluster: &ClusterState) -> NetworkUpdate {
         if std::mem::take(&mut self.networks_dirty) {
             self.update_networks(cluster);
         }
+        let mut ingress_changed = Vec::new();
         for node in std::mem::take(&mut self.dirty_nodes) {
             let is_member = !cluster.members.is_removed(node);
             let (blocks, attachments) = (cluster.store.node_blocks(node), cluster.store.attachments(node));
             self.builder.update_node(node, blocks.filter(|_| is_member), attachments.filter(|_| is_member));
             self.builder.set_peer(node, self.peer(node, cluster).filter(|_| is_member && node != self.me));
+            let changed = match self.is_on_ingress(node, &cluster.store) {
+                true => self.ingress_nodes.insert(node),
+                false => self.ingress_nodes.remove(&node),
+            };
+            ingress_changed.extend(changed.then_some(node));
         }
         for service in std::mem::take(&mut self.dirty_services) {
-            self.update_service(service, cluster, unreachable);
+            self.update_service(service, cluster);
         }
-        self.builder.take_changes()
+        NetworkUpdate { changes: self.builder.take_changes(), ingress_changed }
+    }
+
+    fn is_on_ingress(&self, node: NodeId, store: &Store) -> bool {
+        let is_connected = match self.table().peers.get(&node) {
+            Some(peer) => peer.router.is_some() && !self.unreachable.contains(&node),
+            None => node == self.me && self.table().ingress.is_some(),
+        };
+        let network = store.description(node).and_then(|description| description.network.available());
+        is_connected && network.is_some_and(|network| network.accepts_ingress)
     }
 
     fn update_networks(&mut self, cluster: &ClusterState) {
@@ -113,11 +184,10 @@ impl NetworkRoutes {
         let transport = if store.network_settings().encrypted { Transport::WireGuard } else { Transport::Vxlan };
         self.builder.set_transport(has_settings.then_some(transport));
 
-        let ingress_id = ObjectId::ingress(cluster.id);
         let attached = store.attachments(self.me).into_iter().flat_map(|attachments| &attachments.networks);
         let used: BTreeSet<ObjectId> = self.local_tasks.values().flatten().chain(attached).copied().collect();
         let mut subnets: Vec<&Subnet> =
-            used.iter().filter(|id| **id != ingress_id).filter_map(|id| store.subnet(*id)).collect();
+            used.iter().filter(|id| **id != self.ingress).filter_map(|id| store.subnet(*id)).collect();
         // Until the leader repairs overlapping subnets, only the older network is connected.
         subnets.sort_by_key(|subnet| (subnet.network_created, subnet.network));
         let mut networks: BTreeMap<ObjectId, Subnet> = BTreeMap::new();
@@ -147,7 +217,7 @@ impl NetworkRoutes {
         })
     }
 
-    fn update_service(&mut self, id: ServiceId, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) {
+    fn update_service(&mut self, id: ServiceId, cluster: &ClusterState) {
         let store = &cluster.store;
         let all = (id, TaskId::from_u128(0))..=(id, TaskId::from_u128(u128::MAX));
         let tasks: Vec<&Task> = self.tasks.range(all).filter_map(|(_, task)| store.task(*task)).collect();
@@ -166,7 +236,7 @@ impl NetworkRoutes {
         }
         let addressed = tasks.iter().flat_map(|task| task.addresses.keys());
         let networks: BTreeSet<ObjectId> = names.keys().chain(addressed).copied().collect();
-        let tasks = tasks.into_iter().filter_map(|task| self.task_input(task, cluster, unreachable)).collect();
+        let tasks = tasks.into_iter().filter_map(|task| self.task_input(task, cluster)).collect();
         let virtual_ips = store.virtual_ips(id).map(|record| &record.addresses);
         self.builder.update_service(id, &ServiceInput { names, virtual_ips, tasks });
         if networks.is_empty() {
@@ -176,14 +246,9 @@ impl NetworkRoutes {
         }
     }
 
-    fn task_input<'a>(
-        &self,
-        task: &'a Task,
-        cluster: &ClusterState,
-        unreachable: &BTreeSet<NodeId>,
-    ) -> Option<TaskInput<'a>> {
+    fn task_input<'a>(&self, task: &'a Task, cluster: &ClusterState) -> Option<TaskInput<'a>> {
         let (node, spec, status) = (task.node?, cluster.specs.get(task.revision), cluster.store.status_of(task));
-        let liveness = liveness_of(node, &cluster.members, unreachable);
+        let liveness = liveness_of(node, &cluster.members, &self.unreachable);
         let is_routable = peer_routing::is_routable(task, status, liveness);
         let dns = DnsClient { networks: Vec::new(), forwards: false };
         let mut input = TaskInput { task, node, name: String::new(), hostname: None, is_routable, liveness, dns };
