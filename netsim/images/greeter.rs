@@ -49,7 +49,7 @@ extern "C" fn exit_immediately(_: i32) {
 fn send_datagram(host: &str, text: &str, source: &str) -> std::io::Result<String> {
     let socket = UdpSocket::bind((source, 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-    socket.connect((host, 5000))?;
+    socket.connect(if host.contains(':') { host.to_owned() } else { format!("{host}:5000") })?;
     socket.send(text.as_bytes())?;
     let mut buffer = [0; 4096];
     let count = socket.recv(&mut buffer)?;

@@ -2,7 +2,7 @@
 //!
 //! - [`namespace`] creates network namespaces and runs code inside them.
 //! - [`conntrack`] reads the kernel's connection tracking table through [`netlink`].
-//! - [`tool`] runs `nft` and `iptables`.
+//! - [`tool`] runs `nft` and `iptables`, and [`nft_table`] keeps a table installed.
 //!
 //! The crate is empty on other systems.
 
@@ -12,4 +12,5 @@
 pub mod conntrack;
 pub mod namespace;
 pub mod netlink;
+pub mod nft_table;
 pub mod tool;

@@ -28,7 +28,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Interval between checks of the tunnel and of the data directory.
+/// Interval between checks of the tunnel, the node's rules and the data directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Time from a change in the node's namespace to the repair. It combines bursts of changes.
 const REPAIR_DELAY: Duration = Duration::from_millis(250);
@@ -172,7 +172,7 @@ async fn run(resources: Arc<Resources>, settings: Settings, warnings: mpsc::Rece
                 if is_abandoned() {
                     return router::uninstall().await;
                 }
-                daemon.router.check_tunnel();
+                daemon.router.check_host().await;
             }
             Ok((contender, _)) = lock.accept() => {
                 if !is_abandoned() {

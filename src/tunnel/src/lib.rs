@@ -21,10 +21,10 @@ use ipnet::Ipv4Net;
 use kernel::KernelWireGuard;
 use link::Links;
 use peer_linux::namespace::Namespace;
+use peer_linux::nft_table::NftTable;
 use peer_model::ids::NodeId;
 use peer_model::network::PublicKey;
 use peer_network::table::{Peer, Transport};
-use port_sharing::PortSharing;
 use routes::{Route, Routes};
 use std::collections::BTreeMap;
 use std::io;
@@ -170,7 +170,7 @@ pub struct Tunnel {
     config: TunnelConfig,
     desired: DesiredState,
     links: Links,
-    port_sharing: PortSharing,
+    port_sharing: NftTable,
     routes: Routes,
     /// `None` if the device was lost and could not be created again yet.
     device: Option<Device>,
@@ -189,7 +189,7 @@ impl Tunnel {
         let links = Links::open(&config.router)?;
         let mut tunnel = Self {
             routes: Routes::new(links.router.clone()),
-            port_sharing: PortSharing::open()?,
+            port_sharing: NftTable::open(port_sharing::TABLE)?,
             config: TunnelConfig { advertise: canonical(config.advertise), ..config },
             desired: DesiredState::default(),
             links,
@@ -242,7 +242,7 @@ impl Tunnel {
     /// # Errors
     /// Fails if `nft` fails. It is not an error if there are no rules.
     pub async fn uninstall() -> io::Result<()> {
-        port_sharing::uninstall().await
+        NftTable::delete(port_sharing::TABLE).await
     }
 
     async fn reconcile(&mut self) -> io::Result<()> {

@@ -6,15 +6,12 @@
 //! agent's port. Other datagrams still go to that port, so it looks closed while no agent runs.
 
 use crate::vxlan::VNI;
-use peer_linux::namespace::Namespace;
-use peer_linux::netlink::Netlink;
-use peer_linux::tool::{self, ToolError};
 use peer_model::network::NETWORK_MTU;
 use std::collections::BTreeSet;
-use std::io;
 use std::net::Ipv4Addr;
 
-const TABLE: &str = "inet peer-tunnel";
+/// The family and name of the table that holds the rules.
+pub const TABLE: &str = "inet peer-tunnel";
 /// The maximum size of a WireGuard datagram, which has a header and a tag of 16 bytes each.
 pub const MAX_DATAGRAM_BYTES: usize = NETWORK_MTU as usize + 32;
 const UDP_HEADER_BYTES: usize = 8;
@@ -70,74 +67,4 @@ pub fn vxlan_rules(shared_port: u16, private_port: u16, members: &BTreeSet<Ipv4A
             meta l4proto udp {is_vxlan} drop
         }}"
     )
-}
-
-/// The table in the host's namespace.
-pub struct PortSharing {
-    host: Namespace,
-    netlink: Netlink,
-    installed: Option<InstalledTable>,
-}
-
-struct InstalledTable {
-    rules: String,
-    /// The output of `nft list table` right after the installation.
-    listing: String,
-    /// The nftables generation at which the table was last known to be intact.
-    generation: Option<u32>,
-}
-
-impl PortSharing {
-    /// Prepares to manage the table in the calling thread's namespace.
-    pub fn open() -> io::Result<Self> {
-        Ok(Self { host: Namespace::current()?, netlink: Netlink::open()?, installed: None })
-    }
-
-    /// Replaces the table's content atomically, unless it is already `rules`. Returns true if it
-    /// was replaced.
-    pub async fn install(&mut self, rules: String) -> io::Result<bool> {
-        if self.installed.as_ref().is_some_and(|table| table.rules == rules) {
-            return Ok(false);
-        }
-        self.installed = None;
-        let script = format!("{}table {TABLE} {{\n{rules}\n}}\n", delete_script());
-        tool::run_in(Some(&self.host), "nft", &["-f", "-"], &script).await.map_err(failed)?;
-        let generation = self.netlink.generation().ok();
-        let listing = list(&self.host).await.map_err(failed)?;
-        self.installed = Some(InstalledTable { rules, listing, generation });
-        Ok(true)
-    }
-
-    /// Returns true if the table is intact. Otherwise the next [`Self::install`] replaces it. Runs
-    /// `nft` only if some rule in the namespace has changed.
-    pub async fn verify(&mut self) -> bool {
-        let Some(table) = &mut self.installed else { return false };
-        let generation = self.netlink.generation().ok();
-        let is_unchanged = generation.is_some() && generation == table.generation;
-        if is_unchanged || list(&self.host).await.is_ok_and(|listing| listing == table.listing) {
-            table.generation = generation;
-            return true;
-        }
-        tracing::warn!("another program changed the nftables table {TABLE}; restoring it");
-        self.installed = None;
-        false
-    }
-}
-
-/// Deletes the table from the calling thread's namespace, if it exists.
-pub async fn uninstall() -> io::Result<()> {
-    tool::run("nft", &["-f", "-"], &delete_script()).await.map(drop).map_err(failed)
-}
-
-async fn list(host: &Namespace) -> Result<String, ToolError> {
-    tool::run_in(Some(host), "nft", &[&format!("list table {TABLE}")], "").await
-}
-
-/// Returns a script that deletes the table. It adds the table first, so it cannot fail.
-fn delete_script() -> String {
-    format!("add table {TABLE}\ndelete table {TABLE}\n")
-}
-
-fn failed(error: ToolError) -> io::Error {
-    io::Error::other(format!("cannot change the nftables table {TABLE}: {error}"))
 }

@@ -16,6 +16,7 @@ use ipnet::Ipv4Net;
 use links::{INGRESS_LINK, Links, LocalRoute};
 use peer_linux::namespace::Namespace;
 use peer_linux::netlink::Netlink;
+use peer_linux::nft_table::NftTable;
 use peer_linux::tool::{self, ToolError};
 use peer_model::ids::{NodeId, ObjectId};
 use peer_model::network::bridge_name;
@@ -99,7 +100,7 @@ pub fn configure(namespace: &Namespace) -> io::Result<()> {
 /// Removes the router's links, routes and rules from the caller's namespace.
 pub async fn uninstall() -> io::Result<()> {
     let links = links::uninstall().await.context("cannot delete the router's links");
-    links.and(Tunnel::uninstall().await)
+    links.and(Tunnel::uninstall().await).and(NftTable::delete(rules::HOST_TABLE).await)
 }
 
 /// The changed addresses, each with the target that the kernel has for it.
@@ -111,6 +112,7 @@ pub struct Router {
     table: SharedTable,
     settings: Settings,
     links: Links,
+    host_guard: NftTable,
     announcer: Option<Announcer>,
     /// `None` if the tunnel is not open.
     tunnel: Option<(Transport, Tunnel)>,
@@ -134,6 +136,7 @@ impl Router {
             .inspect_err(|error| tracing::warn!(%error, "cannot send ARP; a moved address takes a minute to work"));
         Ok(Self {
             links: Links::open(namespace.clone()).await.context("cannot configure the router's links")?,
+            host_guard: NftTable::open(rules::HOST_TABLE)?,
             namespace,
             table,
             settings,
@@ -180,8 +183,9 @@ impl Router {
         self.are_links_current = false;
     }
 
-    /// Makes the next [`Router::sync`] repair the tunnel.
-    pub fn check_tunnel(&mut self) {
+    /// Makes the next [`Router::sync`] repair the tunnel and the rules in the node's namespace.
+    pub async fn check_host(&mut self) {
+        self.host_guard.verify().await;
         self.is_tunnel_checked = false;
     }
 
@@ -212,6 +216,7 @@ impl Router {
     /// Returns the first error. The other parts are still updated, unless the isolation rules are
     /// missing. The next call retries the parts that failed.
     pub async fn sync(&mut self) -> io::Result<()> {
+        self.host_guard.install(rules::host_guard()).await?;
         if !self.is_guard_current {
             let script = {
                 let table = read(&self.table);

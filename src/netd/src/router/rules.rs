@@ -2,7 +2,8 @@
 //!
 //! Table `guard` keeps networks apart. It is small, and is replaced whenever a network changes.
 //! Table `balance` translates virtual IPs. A change of a service changes only elements of its maps,
-//! so the cost does not depend on the number of services.
+//! so the cost does not depend on the number of services. The table [`HOST_TABLE`] is in the node's
+//! own namespace, and keeps the node from forwarding between networks.
 
 use super::links::INGRESS_LINK;
 use peer_linux::conntrack::MARK;
@@ -15,6 +16,26 @@ use std::net::Ipv4Addr;
 
 /// How long a new backend may refuse connections without failing them, in seconds.
 const STARTUP_GRACE_S: u32 = 30;
+
+/// The family and name of the table with the [`host_guard`] rules.
+pub const HOST_TABLE: &str = "ip peer-isolation";
+
+/// Returns the rules that restrict a network's addresses to its bridge.
+///
+/// A connection with a forged source would otherwise reach that source through a published port.
+/// Docker blocks direct connections too, but it does not restore its rules after a flush. The chain
+/// runs before destination NAT, so published ports are not affected. Replies are exempt, because a
+/// container with several networks sends them through its default route.
+pub fn host_guard() -> String {
+    format!(
+        r#"chain prerouting {{
+    type filter hook prerouting priority mangle
+    ct state established,related accept
+    fib saddr oifname "{BRIDGE_PREFIX}*" fib saddr . iif oif missing drop
+    fib daddr oifname "{BRIDGE_PREFIX}*" fib daddr . iif oif missing drop
+}}"#
+    )
+}
 
 /// Returns the script that replaces table `guard`.
 ///
@@ -209,5 +230,8 @@ pub fn sample() -> String {
     let ingress = Ingress { subnet: address.into(), host: address, router: address };
     let (mut balancer, base) = Balancer::replace(&NetworkTable::default());
     let service = balancer.update(&[VirtualIpChange { address, old: None, new: Some(&[address]) }]);
-    guard(std::iter::empty(), Some(ingress)) + &base + &service
+    guard(std::iter::empty(), Some(ingress))
+        + &base
+        + &service
+        + &format!("table {HOST_TABLE} {{\n{}\n}}\n", host_guard())
 }
