@@ -1,5 +1,6 @@
 //! Startup of this node's part of the cluster network.
 
+use super::StartError;
 use super::options::{AgentConfig, EngineChoice};
 use peer_core::io::NetworkEvent;
 use peer_engine::Bridges;
@@ -31,13 +32,15 @@ enum UnavailableReason {
 }
 
 /// Connects to this node's router. If the node cannot have one, logs once what will not work.
+///
+/// Fails if the node had a router and cannot start it now.
 pub async fn start(
     config: &AgentConfig,
     (node, advertise): (NodeId, SocketAddr),
     accepts_ingress: bool,
     events: mpsc::Sender<NetworkEvent>,
     stop: CancellationToken,
-) -> (Option<RouterHandle>, NetworkSupport) {
+) -> Result<(Option<RouterHandle>, NetworkSupport), StartError> {
     let started = if config.engine == EngineChoice::Demo {
         Err(UnavailableReason::DemoEngine)
     } else if advertise.ip().is_loopback() {
@@ -53,14 +56,18 @@ pub async fn start(
     match started {
         Ok(router) => {
             let network = NodeNetwork { public_key: router.public_key(), accepts_ingress, routes: router.routes() };
-            (Some(router), NetworkSupport::Available(network))
+            Ok((Some(router), NetworkSupport::Available(network)))
         }
+        Err(UnavailableReason::Router(reason @ Unavailable::RestartFailed(_))) => Err(StartError {
+            reason: reason.to_string(),
+            hint: "start the agent again; to run it without the cluster network, delete network.sock in its data directory",
+        }),
         Err(reason) => {
             // An earlier agent with other options may have started a daemon.
             peer_netd::uninstall(&config.data_dir).await;
             let effect = "containers reach only containers on this node, and services have no virtual IPs";
             tracing::info!(%reason, "the cluster network is unavailable: {effect}; published ports work");
-            (None, NetworkSupport::Unavailable(reason.to_string()))
+            Ok((None, NetworkSupport::Unavailable(reason.to_string())))
         }
     }
 }

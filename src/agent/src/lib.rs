@@ -92,7 +92,7 @@ pub struct Agent {
     task: JoinHandle<ExitReason>,
 }
 
-/// A startup failure that a retry will not fix.
+/// A startup failure that comes with advice for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct StartError {
@@ -172,7 +172,8 @@ impl Agent {
         let (network_sink, network_events) = mpsc::channel(MAX_EVENTS);
         let accepts_ingress = data_plane.accepts_ingress();
         let (router, network) =
-            cluster_network::start(&config, (identity.node(), addr), accepts_ingress, network_sink, stop.clone()).await;
+            cluster_network::start(&config, (identity.node(), addr), accepts_ingress, network_sink, stop.clone())
+                .await?;
         let promised = durable.lease().map_or(Term::ZERO, |lease| lease.promised);
         let boot = Boot {
             cluster: identity.cluster(),

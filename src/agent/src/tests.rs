@@ -3,6 +3,7 @@
 use super::*;
 use peer_engine::DemoEngine;
 use peer_model::node::{Availability, NodeSpec};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
 

@@ -56,6 +56,10 @@ pub enum Unavailable {
     /// The router's namespace, its key or its daemon cannot be set up.
     #[error(transparent)]
     Setup(#[from] io::Error),
+    /// The node had a router before, and the cause may be temporary. Its tasks have addresses on the
+    /// cluster network, so the agent must not continue without a router.
+    #[error("cannot start this node's router again: {0}")]
+    RestartFailed(Box<Self>),
 }
 
 /// The reason why a request to the router failed.
@@ -120,7 +124,8 @@ impl RouterHandle {
     ///
     /// # Errors
     /// Returns the reason why this node cannot take part in the cluster network. A daemon that an
-    /// earlier agent started for the same data directory is then removed.
+    /// earlier agent started for the same data directory is then removed, except after
+    /// [`Unavailable::RestartFailed`].
     pub async fn start(
         config: RouterConfig,
         events: mpsc::Sender<NetworkEvent>,

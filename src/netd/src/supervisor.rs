@@ -4,7 +4,7 @@
 //! daemon. Until the agent's first update there is no replica, and the daemon keeps its own table.
 
 use crate::client::Command;
-use crate::process::{Greeting, Process, Resources, Settings};
+use crate::process::{Greeting, Process, Resources, SOCKET_FILE, Settings};
 use crate::protocol::{Call, Connection, Reply, Report, Request};
 use crate::{Context, RouterConfig, RouterHandle, Unavailable, host, router};
 use peer_model::ids::TaskId;
@@ -33,8 +33,12 @@ pub async fn start(
     stop: CancellationToken,
 ) -> Result<RouterHandle, Unavailable> {
     let data_dir = config.data_dir.clone();
+    let had_router = data_dir.join(SOCKET_FILE).exists();
     let (settings, Greeting { process, stream, resources, .. }) = match adopt_or_spawn(config, args).await {
         Ok(started) => started,
+        Err(reason @ (Unavailable::InUse | Unavailable::Setup(_))) if had_router => {
+            return Err(Unavailable::RestartFailed(Box::new(reason)));
+        }
         Err(reason) => {
             crate::uninstall(&data_dir).await;
             return Err(reason);

@@ -321,6 +321,9 @@ fn uninstall_and_deleted_data_directory_leave_nothing() {
     }
     let other = tempfile::tempdir().unwrap();
     assert!(matches!(node.try_start(other.path().to_owned()), Err(Unavailable::InUse)));
+    let former_member = tempfile::tempdir().unwrap();
+    std::fs::write(former_member.path().join(crate::process::SOCKET_FILE), "").unwrap();
+    assert!(matches!(node.try_start(former_member.path().to_owned()), Err(Unavailable::RestartFailed(_))));
 
     let key = node.router().public_key();
     node.stop_agent();
