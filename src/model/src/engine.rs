@@ -124,6 +124,10 @@ pub enum OpError {
     /// an invalid mount. An immediate retry will fail again.
     #[error("{0}")]
     Refused(String),
+    /// Other containers hold something that the operation needs. They may be stopping, so a retry
+    /// may succeed.
+    #[error("{0}")]
+    Busy(String),
     /// The engine did not respond, or the connection broke. The outcome is unknown, so the worker
     /// must list the containers before its next step.
     #[error("engine unreachable: {0}")]

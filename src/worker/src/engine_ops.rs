@@ -135,13 +135,20 @@ impl TaskMachine {
         self.last_error = error.to_string();
         self.await_listing_after = Some(ctx.listing_count);
         self.backoff_until = match self.failed_tries {
+            // These delays add up to 40 s, which is enough for another task to drain and stop.
+            tries if matches!(error, OpError::Busy(_)) => {
+                Some(ctx.now.mono + Duration::from_secs(3_u64.pow((tries - 1).min(3))))
+            }
             1 => None,
             tries => Some(ctx.now.mono + Duration::from_secs(1 << (tries - 2).min(5)).min(MAX_BACKOFF)),
         };
-        if *kind == OpKind::Stop && !matches!(error, OpError::Unreachable(_)) {
-            let text = format!("the container can't be stopped yet: {error}");
-            self.status.message = text.chars().take(peer_model::limits::MAX_ERROR_CHARS).collect();
-        }
+        let text = match kind {
+            _ if matches!(error, OpError::Unreachable(_)) => return,
+            OpKind::Stop => format!("the container can't be stopped yet: {error}"),
+            OpKind::Create => format!("the container can't be created yet: {error}"),
+            _ => return,
+        };
+        self.status.message = text.chars().take(peer_model::limits::MAX_ERROR_CHARS).collect();
     }
 
     // ---- Removal of stale containers

@@ -134,7 +134,11 @@ impl Container<'_> {
 
     /// Sends a datagram that the greeter at `to` prints. Does not wait for the response.
     fn send_logged(&self, from: Ipv4Addr, to: Ipv4Addr, text: &str) {
-        self.run(&format!("timeout 1 /greeter --udp {to} 'log {text}' {from} || true"));
+        self.send_logged_to_port(from, to, 5_000, text);
+    }
+
+    fn send_logged_to_port(&self, from: Ipv4Addr, to: Ipv4Addr, port: u16, text: &str) {
+        self.run(&format!("timeout 1 /greeter --udp {to}:{port} 'log {text}' {from} || true"));
     }
 
     fn log(&self) -> String {
@@ -150,6 +154,8 @@ const TRAFFIC_AND_NAMES: &[Check] = checks![
     traffic::tcp_and_udp_keep_source_address,
     traffic::virtual_ip_balances_over_all_tasks,
     traffic::networks_are_isolated_even_with_forged_address,
+    traffic::node_does_not_forward_between_networks,
+    traffic::recreated_network_waits_for_stopping_tasks,
     traffic::full_subnet_leaves_task_pending,
     traffic::overlapping_subnet_is_refused,
     names::every_kind_of_name_resolves,

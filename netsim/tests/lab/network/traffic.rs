@@ -50,6 +50,44 @@ pub fn networks_are_isolated_even_with_forged_address(fixture: &Fixture) {
     assert!(!attacker.succeeds(&registry), "an internal network should not reach the outside");
 }
 
+/// Sends through the node instead of the router, without the engine's own isolation rules.
+pub fn node_does_not_forward_between_networks(fixture: &Fixture) {
+    fixture.create_service("echo", "--constraint node.hostname==node1 --network front -p 9001:5000/udp");
+    let (attacker, member, victim) = ["db", "web", "echo"].map(|service| fixture.container(1, service)).into();
+    let (own, forged) = (attacker.address(BACK), format!("{FRONT}.201").parse::<Ipv4Addr>().unwrap());
+    let (gateway, target) = (format!("{BACK}.1").parse::<Ipv4Addr>().unwrap(), victim.address(FRONT));
+    attacker.run(&format!("ip route add {target} via {gateway} && ip address add {forged}/32 dev lo"));
+    let saved = fixture.lab.config.dir.join("iptables").display().to_string();
+    fixture.run(1, &format!("iptables-save > {saved} && nft flush ruleset"));
+    fixture.wait_until(1, "the node's tables are restored", || {
+        let tables = fixture.run(1, "nft list tables");
+        ["ip peer\n", "ip peer-isolation", "inet peer-tunnel"].iter().all(|table| tables.contains(table))
+    });
+
+    attacker.send_logged(own, target, "intruder");
+    attacker.send_logged_to_port(forged, gateway, 9_001, "intruder");
+    attacker.send_logged_to_port(own, gateway, 9_001, "published");
+    member.send_logged(member.address(FRONT), target, "member");
+    fixture.run(1, &format!("iptables-restore < {saved}"));
+    victim.wait_logged("published");
+    victim.wait_logged("member");
+    assert!(!victim.log().contains("intruder"), "the node forwarded a datagram between networks");
+    fixture.peer(1, &["service", "rm", "echo"]);
+}
+
+pub fn recreated_network_waits_for_stopping_tasks(fixture: &Fixture) {
+    // `sleep` ignores SIGTERM as process 1, so the old task keeps its bridge for the grace period.
+    let create = "peer service create -d --constraint node.hostname==node1 --network again --restart-condition none \
+         --stop-grace-period 3s --entrypoint sleep";
+    let image = busybox_image();
+    fixture.run(1, &format!("peer network create again && {create} --name old {image} 600"));
+    fixture.container(1, "old");
+    let recreate = "peer service rm old && peer network rm again && peer network create --internal again";
+    fixture.run(1, &format!("{recreate} && {create} --name new {image} 600"));
+    fixture.container(1, "new");
+    fixture.peer(1, &["service", "rm", "new"]);
+}
+
 pub fn full_subnet_leaves_task_pending(fixture: &Fixture) {
     // A /29 has four free addresses, and the virtual IP takes one.
     fixture.run(1, "peer network create --subnet 10.203.0.0/29 tiny");

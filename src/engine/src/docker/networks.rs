@@ -266,7 +266,9 @@ impl DockerEngine {
             if self.remove_if_idle(existing, Removal::Obsolete).await? {
                 return Ok(false);
             }
-            format!("network {name} has new settings, but containers on this node still use the old network")
+            return Err(OpError::Busy(format!(
+                "network {name} has new settings, but containers on this node still use the old network: stop them; `docker network inspect {name}` on the node lists them"
+            )));
         } else if !existing.has_label_of(request, LABEL_BLOCK) {
             if self.remove_if_idle(existing, Removal::Optional).await? {
                 return Ok(false);
@@ -291,8 +293,10 @@ impl DockerEngine {
         }
         for other in self.list_networks().await? {
             let Some(prefix) = other.subnets.iter().find(|prefix| overlaps(**prefix, subnet)) else { continue };
-            if !other.labels.contains_key(LABEL_NETWORK) || !self.remove_if_idle(&other, Removal::Obsolete).await? {
-                return Err(refused(format!(
+            let is_cluster_bridge = other.labels.contains_key(LABEL_NETWORK);
+            if !is_cluster_bridge || !self.remove_if_idle(&other, Removal::Obsolete).await? {
+                let error = if is_cluster_bridge { OpError::Busy } else { OpError::Refused };
+                return Err(error(format!(
                     "subnet {subnet} of network {name} overlaps {prefix} of network {} on this node: remove that network, or choose another subnet",
                     other.name
                 )));
