@@ -106,6 +106,17 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
         reach(name);
     }
 
+    docker(&cluster, 2, "network create -d overlay --attachable tools");
+    run_container(&cluster, "user", "--network tools");
+    // The name resolves on node 1 once the node has announced the container.
+    docker(&cluster, 2, "network connect front user");
+    reach("user");
+    let remove_tools = || try_docker(&cluster, 2, "network rm tools");
+    let refused = remove_tools();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("in use by container user on node node2"), "{refused:?}");
+    docker(&cluster, 2, "rm -f user");
+    cluster.wait_until(2, "the unused network can be removed", || remove_tools().status.success());
+
     let web_address = cluster.exec(1, &web, "hostname -i");
     let taken = format!("create --network front --ip {} {}", web_address.trim(), busybox_image());
     let refused = try_docker(&cluster, 2, &taken);

@@ -83,6 +83,18 @@ pub enum RequestError {
         /// The names of the services.
         services: Vec<String>,
     },
+    /// The network cannot be removed because a standalone container uses it.
+    #[error(
+        "network '{network}' is in use by container {container} on node {hostname}: stop or disconnect the container first"
+    )]
+    NetworkInUse {
+        /// The name of the network.
+        network: String,
+        /// The name of one of the containers.
+        container: String,
+        /// The hostname of that container's node.
+        hostname: String,
+    },
     /// The content of a secret or config exceeds its limit.
     #[error("{} data must be at most {} bytes", .0.as_str(), .0.max_bytes())]
     DataTooLarge(ObjectKind),
@@ -190,6 +202,7 @@ impl RequestError {
             | Self::Subnet(_)
             | Self::NoPreviousSpec { .. }
             | Self::ObjectInUse { .. }
+            | Self::NetworkInUse { .. }
             | Self::DataTooLarge(_)
             | Self::LabelsTooLarge { .. }
             | Self::RecordTooLarge { .. }

@@ -33,6 +33,8 @@ use std::time::Duration;
 /// How long a create request waits for the leader to allocate the subnet.
 const SUBNET_TIMEOUT: Duration = Duration::from_secs(2);
 const SUBNET_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The smallest MTU that IPv4 allows.
+const MIN_MTU: u16 = 68;
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 /// Docker's predefined network names. A cluster network cannot use them.
 pub const PREDEFINED: &[&str] = &["bridge", "default", "docker_gwbridge", "host", "ingress", "none"];
@@ -80,7 +82,9 @@ pub fn ingress_error(consequence: &str) -> ApiError {
 /// Maps a "network is in use" error to 403, as the engine does.
 fn map_in_use_error(error: RequestError) -> ApiError {
     match error {
-        RequestError::ObjectInUse { .. } => ApiError::new(StatusCode::FORBIDDEN, error.to_string()),
+        RequestError::ObjectInUse { .. } | RequestError::NetworkInUse { .. } => {
+            ApiError::new(StatusCode::FORBIDDEN, error.to_string())
+        }
         other => other.into(),
     }
 }
@@ -235,7 +239,10 @@ fn validate_spec(spec: &NetworkCreateRequest, is_encrypted: bool) -> Result<Vec<
     let mut messages = Vec::new();
     for (key, value) in spec.options.iter().flatten() {
         match key.as_str() {
-            MTU if value.parse().is_ok_and(|mtu: u16| (1..=NETWORK_MTU).contains(&mtu)) => {}
+            MTU if value.parse().is_ok_and(|mtu: u16| (1..MIN_MTU).contains(&mtu)) => {
+                return Err(ApiError::invalid_field("Options", format!("{key}={value}: expected at least {MIN_MTU}")));
+            }
+            MTU if value.parse().is_ok_and(|mtu: u16| (MIN_MTU..=NETWORK_MTU).contains(&mtu)) => {}
             MTU => messages.push(format!("option {key}={value} has no effect: the cluster network's MTU is at most {NETWORK_MTU}")),
             "encrypted" if is_encrypted => {}
             "encrypted" => messages.push(

@@ -73,6 +73,9 @@ pub fn validate(
         Request::RemoveObject { kind, id } => {
             let object = objects::find(kind, id, &cluster.store)?;
             let users = ServiceValidator::new(cluster, outbox).services_using(&object);
+            if kind == ObjectKind::Network && users.is_empty() {
+                networks::check_unused(&object, cluster)?;
+            }
             objects::remove(object, users)?
         }
         Request::UpdateNode { id, version, availability, labels } => {

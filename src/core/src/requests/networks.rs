@@ -1,4 +1,4 @@
-//! Validation of new networks and of the cluster's network settings.
+//! Validation of networks and of the cluster's network settings.
 
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
@@ -32,6 +32,19 @@ fn local_networks_warning(cluster: &ClusterState) -> Option<Warning> {
         "the cluster network is unavailable on {hostname}{others} ({reason}): containers there reach only containers on the same node"
     );
     Some(Warning::new(WarningCode::NetworksAreLocal, message))
+}
+
+/// Checks that no standalone container uses the network. Containers on a node that is down do not
+/// count, because the operator cannot stop them.
+pub fn check_unused(network: &Object, cluster: &ClusterState) -> Result<(), RequestError> {
+    for node in cluster.store.nodes().into_iter().filter(|node| cluster.members.is_present(*node)) {
+        let mut containers = cluster.store.attachments(node).into_iter().flat_map(|record| &record.containers);
+        if let Some(container) = containers.find(|container| container.networks.contains_key(&network.id)) {
+            let (network, container) = (network.name.clone(), container.name.clone());
+            return Err(RequestError::NetworkInUse { network, container, hostname: cluster.store.hostname(node) });
+        }
+    }
+    Ok(())
 }
 
 /// Validates new network settings. Existing networks keep their subnets.
