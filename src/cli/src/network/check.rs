@@ -50,7 +50,12 @@ pub async fn check(args: &CheckArgs, client: &Client, console: &mut Console) -> 
         Some("json") => console.line(&response.to_string())?,
         Some(format) => console.line(&template::render(format, &response)?)?,
     }
-    if check.healthy { Ok(()) } else { Err(CliError::new("the cluster network does not connect all nodes")) }
+    let is_disconnected = check.blocked_pairs > 0 || check.nodes.iter().any(|node| node.unavailable.is_some());
+    match (check.healthy, is_disconnected) {
+        (true, _) => Ok(()),
+        (false, true) => Err(CliError::new("the cluster network does not connect all nodes")),
+        (false, false) => Err(CliError::new("the check is incomplete: some nodes ran no probes")),
+    }
 }
 
 fn count(number: usize, noun: &str) -> String {

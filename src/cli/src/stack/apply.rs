@@ -13,8 +13,8 @@ use crate::table::natural_cmp;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
-    CreateResponse, ErrorCode, Network, NetworkCreateResponse, Object, ObjectSpec, RenewResponse, Service, ServiceSpec,
-    UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
+    CreateResponse, ErrorCode, Ipam, Network, NetworkCreateRequest, NetworkCreateResponse, Object, ObjectSpec,
+    RenewResponse, Service, ServiceSpec, UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
 use peer_compose::{DEPLOY_STAMP_LABEL, FileKind, FileObject, IMAGE_LABEL, Stack};
 use std::collections::BTreeMap;
@@ -55,11 +55,8 @@ pub async fn ensure_resources(
     console: &mut Console,
 ) -> Result<ObjectVersions, CliError> {
     for network in &stack.networks {
-        let path = with_query(&format!("/networks/{}", percent_encode(&network.name)), &[("scope", "swarm")]);
-        match client.get::<Network>(&path).await {
-            Ok(_) => continue,
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error.into()),
+        if network_exists(network, client, console).await? {
+            continue;
         }
         let Some(create) = &network.create else {
             if ["bridge", "none"].contains(&network.name.as_str()) {
@@ -88,6 +85,43 @@ pub async fn ensure_resources(
         }
     }
     Ok(objects)
+}
+
+/// Returns whether a stack's network exists. Warns if its settings differ from the file's, because
+/// a network cannot be changed.
+pub async fn network_exists(
+    network: &peer_compose::Network,
+    client: &Client,
+    console: &mut Console,
+) -> Result<bool, CliError> {
+    let path = with_query(&format!("/networks/{}", percent_encode(&network.name)), &[("scope", "swarm")]);
+    let existing: Network = match client.get(&path).await {
+        Ok(existing) => existing,
+        Err(error) if error.is_not_found() => return Ok(false),
+        Err(error) => return Err(error.into()),
+    };
+    let changed = network.create.as_ref().map(|wanted| changed_settings(&existing, wanted)).unwrap_or_default();
+    if !changed.is_empty() {
+        console.warn(&format!(
+            "networks.{}: the change of {} is not applied, because network {} already exists: give the network a new name, or remove the stack first",
+            network.short_name,
+            changed.join(" and "),
+            network.name
+        ));
+    }
+    Ok(true)
+}
+
+/// Returns the Compose keys of the settings that differ.
+fn changed_settings(existing: &Network, wanted: &NetworkCreateRequest) -> Vec<&'static str> {
+    let subnets = |ipam: &Ipam| ipam.config.iter().flatten().filter_map(|config| config.subnet.clone()).collect();
+    let existing_subnets: Vec<String> = subnets(&existing.ipam);
+    let differences = [
+        ("internal", existing.internal != wanted.internal.unwrap_or(false)),
+        ("attachable", existing.attachable != wanted.attachable.unwrap_or(false)),
+        ("ipam", wanted.ipam.iter().flat_map(subnets).any(|subnet| !existing_subnets.contains(&subnet))),
+    ];
+    differences.into_iter().filter_map(|(key, differs)| differs.then_some(key)).collect()
 }
 
 /// Returns the latest version of a secret or config, if it exists.
@@ -251,5 +285,23 @@ async fn pin_image(
                 console.note_once(&warning.to_string());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::from_json;
+    use serde_json::json;
+
+    #[test]
+    fn network_differs_only_in_settings_that_the_file_changes() {
+        let subnet = |subnet: &str| json!({ "Config": [{ "Subnet": subnet }] });
+        let existing = Network { attachable: true, ipam: from_json(subnet("10.9.0.0/24")), ..Network::default() };
+        let changed = |wanted| changed_settings(&existing, &from_json(wanted));
+        assert!(changed(json!({ "Attachable": true })).is_empty());
+        assert!(changed(json!({ "Attachable": true, "IPAM": subnet("10.9.0.0/24") })).is_empty());
+        let all = changed(json!({ "Internal": true, "IPAM": subnet("10.8.0.0/24") }));
+        assert_eq!(all, ["internal", "attachable", "ipam"]);
     }
 }

@@ -22,10 +22,10 @@ pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Re
     let deployed = deployed_services(&args.compose.stack, client).await?;
     let networks = network_names(client).await?;
     let mut out = String::new();
-    for network in
-        stack.networks.iter().filter(|n| n.create.is_some() && !networks.values().any(|name| *name == n.name))
-    {
-        let _ = writeln!(out, "+ network {}", network.name);
+    for network in stack.networks.iter().filter(|network| network.create.is_some()) {
+        if !apply::network_exists(network, client, console).await? {
+            let _ = writeln!(out, "+ network {}", network.name);
+        }
     }
     for (kind, objects) in [(FileKind::Secret, &stack.secrets), (FileKind::Config, &stack.configs)] {
         for object in objects {
