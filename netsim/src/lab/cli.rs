@@ -238,6 +238,9 @@ pub enum LabCommand {
         /// Encryption of the cluster network
         #[arg(long, default_value = "off", value_parser = ["on", "off"])]
         encryption: String,
+        /// Forward published ports directly between the nodes (needs --encryption off)
+        #[arg(long, default_value = "off", value_parser = ["on", "off"])]
+        direct_ports: String,
         /// Number of measured rounds
         #[arg(long, default_value_t = 5)]
         rounds: usize,
@@ -439,12 +442,22 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         ensure!(missed == 0, "requests failed too late after the fault in {missed} of {} loads", results.len());
         return Ok(());
     }
-    if let LabCommand::MeshBench { mesh, encryption, rounds, requests, seconds, peer, json } = command {
+    if let LabCommand::MeshBench { mesh, encryption, direct_ports, rounds, requests, seconds, peer, json } = command {
         let peer = peer_binary(peer)?;
         let mut all = Vec::new();
         for mesh in mesh {
-            let (dir, peer, encryption) = (dir.clone(), peer.clone(), encryption.clone());
-            let report = mesh_bench::run(MeshBenchConfig { dir, peer, mesh, encryption, rounds, requests, seconds })?;
+            let (dir, peer) = (dir.clone(), peer.clone());
+            let (encryption, direct_ports) = (encryption.clone(), direct_ports.clone());
+            let report = mesh_bench::run(MeshBenchConfig {
+                dir,
+                peer,
+                mesh,
+                encryption,
+                direct_ports,
+                rounds,
+                requests,
+                seconds,
+            })?;
             println!("{}", report.table());
             all.push(report.json());
         }

@@ -49,6 +49,8 @@ pub struct MeshBenchConfig {
     pub mesh: String,
     /// Encryption of the cluster network: `on` or `off`.
     pub encryption: String,
+    /// The cluster's setting for direct ports: `on` or `off`.
+    pub direct_ports: String,
     /// Measured rounds, not counting the warm-up round.
     pub rounds: usize,
     /// Requests per measurement with new connections.
@@ -133,7 +135,7 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
     let lab_config = LabConfig { nodes: NODES, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
     let mut lab = Lab::up_with_mesh(lab_config, &config.mesh)?;
     let userspace = is_userspace(&lab)?;
-    let container = prepare(&lab, &config.encryption)?;
+    let container = prepare(&lab, &config)?;
     let mut rounds = Vec::new();
     // Round 0 warms the caches and is discarded.
     for number in 0..=config.rounds {
@@ -177,10 +179,13 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
 
 /// Creates the services and the standalone container for all paths. Returns the container's
 /// address, to which the client gets a route.
-fn prepare(lab: &Lab, encryption: &str) -> Result<String> {
+fn prepare(lab: &Lab, config: &MeshBenchConfig) -> Result<String> {
     let image = image("1");
     wait_ready(lab, 1)?;
-    lab.peer_ok(1, &["network", "settings", "--encryption", encryption])?;
+    lab.peer_ok(
+        1,
+        &["network", "settings", "--encryption", &config.encryption, "--direct-ports", &config.direct_ports],
+    )?;
     lab.peer_ok(1, &["node", "update", "--availability", "drain", &format!("node{CLIENT_NODE}")])?;
     let published = |port: u16, protocol: &str| format!("published={port},target=5000,protocol={protocol}");
     let create = |name: &str, replicas: &str, constraint: &str, ports: &[String]| {
@@ -321,8 +326,9 @@ impl MeshReport {
             self.median_against(RequestPath::Remote, RequestPath::Nat, metric)
         };
         format!(
-            "\nThroughput to a remote replica vs. plain NAT, with encryption {}: new connections {:.2}, keep-alive {:.2}, bulk {:.2}\n",
+            "\nThroughput to a remote replica vs. plain NAT, with encryption {} and direct ports {}: new connections {:.2}, keep-alive {:.2}, bulk {:.2}\n",
             self.config.encryption,
+            self.config.direct_ports,
             ratio(|result| result.new),
             ratio(|result| result.keep_alive),
             ratio(|result| result.bulk),
@@ -366,6 +372,7 @@ impl MeshReport {
         json!({
             "mesh": if self.userspace { "userspace" } else { "kernel" },
             "encryption": self.config.encryption,
+            "direct_ports": self.config.direct_ports,
             "requests": self.config.requests,
             "seconds": self.config.seconds,
             "rounds": self.rounds.iter().map(|round| round.iter().map(path_json).collect::<Vec<_>>()).collect::<Vec<_>>(),

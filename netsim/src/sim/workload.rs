@@ -203,7 +203,8 @@ fn build_request(cluster: &Cluster, node: usize, op: &Op) -> Option<(Request, Ke
             (Request::RemoveObject { kind, id }, Key::Object(kind, id))
         }
         &Op::NetworkSettings { ref pool, subnet_prefix_len, encrypted } => {
-            let settings = NetworkSettings { address_pools: vec![pool.parse().ok()?], subnet_prefix_len, encrypted };
+            let address_pools = vec![pool.parse().ok()?];
+            let settings = NetworkSettings { address_pools, subnet_prefix_len, encrypted, direct_ports: false };
             (Request::SetNetworkSettings(settings), Key::NetworkSettings)
         }
         Op::Join | Op::RunContainer { .. } | Op::RemoveContainer { .. } => return None,

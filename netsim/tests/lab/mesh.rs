@@ -178,6 +178,23 @@ fn no_request_fails_while_services_scale_and_update_and_agents_restart() {
     assert_no_request_fails(Cluster::up(3), "1", &selected);
 }
 
+#[test]
+fn direct_ports_bypass_ingress_network_and_fail_no_request() {
+    let Some(cluster) = Cluster::up(3) else { return };
+    let refused = cluster.try_peer(1, &["network", "settings", "--direct-ports", "on"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("direct ports are not encrypted"), "{refused:?}");
+    cluster.peer(1, &["network", "settings", "--encryption", "off", "--direct-ports", "on"]);
+    cluster.create(1, "direct", 9_063, &["--replicas", "2", "--constraint", "node.hostname==node2"]);
+    cluster.wait_until(1, "the replica sees the address of the receiving node", || {
+        let output = cluster.run(3, &format!("curl -s -m 2 http://{}:9063/source || true", address(1)));
+        output.trim() == address(1)
+    });
+    let responses: BTreeSet<String> = (0..4).map(|_| get(1, 9_063).unwrap()).collect();
+    assert_eq!(responses.len(), 2, "both replicas should respond: {responses:?}");
+    cluster.peer(1, &["service", "rm", "direct"]);
+    assert_no_request_fails(Some(cluster), "1", &[LoadScenario::StopFirst, LoadScenario::Drain]);
+}
+
 /// Uses the userspace data plane. Only keep-alive requests on the layer 4 port may fail.
 #[test]
 fn no_avoidable_failure_when_replicas_exit_immediately() {

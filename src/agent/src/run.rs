@@ -250,7 +250,7 @@ async fn become_member(
     config.network = NetworkSettingsChange {
         address_pools: params.network.address_pools.or(config.network.address_pools),
         subnet_prefix_len: params.network.subnet_prefix_len.or(config.network.subnet_prefix_len),
-        encrypted: config.network.encrypted,
+        ..config.network
     };
     let Some((hosts, token)) = params.join else {
         return Agent::start_with_socket(config, engine.clone(), Some(api_socket.clone())).await;

@@ -157,7 +157,7 @@ fn first_start_flags_on_restart_produce_warning() {
 #[test]
 fn network_flags_warn_only_if_the_cluster_may_differ() {
     use peer_model::network::{NetworkSettings, NetworkSettingsChange};
-    let flags = NetworkSettingsChange { subnet_prefix_len: Some(20), encrypted: Some(false), address_pools: None };
+    let flags = NetworkSettingsChange { subnet_prefix_len: Some(20), encrypted: Some(false), ..Default::default() };
     let warning = bootstrap::ignored_network_flags_warning(&flags, Some(&NetworkSettings::default())).unwrap();
     assert!(warning.starts_with("--network-encryption off applies only"), "{warning}");
     assert!(warning.ends_with("peer network settings --encryption off"), "{warning}");

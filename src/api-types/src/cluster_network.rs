@@ -19,6 +19,10 @@ pub struct ClusterNetworkSettings {
     /// Whether the traffic between nodes is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
+    /// Whether nodes forward published ports to each other's addresses, and not over the ingress
+    /// network. Requires that encryption is off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub direct_ports: Option<bool>,
 }
 
 /// The state of the cluster network on one node.

@@ -186,7 +186,7 @@ fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     let is_chosen = |size: &u32| *size != 0 && (*size != SWARM_SUBNET_SIZE || default_addr_pool.is_some());
     let subnet_size = Some(body.subnet_size).filter(is_chosen);
     let network =
-        NetworkSettingsChange::parse(&ClusterNetworkSettings { default_addr_pool, subnet_size, encrypted: None })?;
+        NetworkSettingsChange::parse(&ClusterNetworkSettings { default_addr_pool, subnet_size, ..Default::default() })?;
     check_data_path(body.data_path_addr.as_deref(), body.data_path_port)?;
     if swarm_settings::task_history_limit(&spec).is_some_and(|limit| !limit.is_null()) {
         return Err(ApiError::unsupported(

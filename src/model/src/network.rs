@@ -67,6 +67,9 @@ pub struct NetworkSettings {
     pub subnet_prefix_len: u8,
     /// True if nodes are connected with WireGuard, and false for unencrypted VXLAN.
     pub encrypted: bool,
+    /// True if nodes forward published ports to each other's addresses, and not over the ingress
+    /// network. This is faster, but requires that `encrypted` is false.
+    pub direct_ports: bool,
 }
 
 impl Default for NetworkSettings {
@@ -76,17 +79,22 @@ impl Default for NetworkSettings {
             Ipv4Net::new_assert(Ipv4Addr::new(10, 192, 0, 0), 10),
             Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13),
         ];
-        Self { address_pools, subnet_prefix_len: 20, encrypted: true }
+        Self { address_pools, subnet_prefix_len: 20, encrypted: true, direct_ports: false }
     }
 }
 
 impl NetworkSettings {
-    /// Checks that each pool is a usable prefix with room for a subnet.
+    /// Checks that each pool is a usable prefix with room for a subnet, and that an encrypted
+    /// cluster does not use direct ports.
     ///
     /// # Errors
     ///
     /// Returns the first invalid setting, under its name in Docker's API.
     pub fn validate(&self) -> Result<(), NetworkSpecError> {
+        if self.direct_ports && self.encrypted {
+            let reason = "direct ports are not encrypted: turn off either encryption or direct ports".to_owned();
+            return Err(NetworkSpecError { field: "DirectPorts", reason });
+        }
         check_subnet_size(self.subnet_prefix_len.into())?;
         let invalid = |reason| NetworkSpecError { field: "DefaultAddrPool", reason };
         if !(1..=MAX_ADDRESS_POOLS).contains(&self.address_pools.len()) {
@@ -117,6 +125,8 @@ pub struct NetworkSettingsChange {
     pub subnet_prefix_len: Option<u8>,
     /// Replaces [`NetworkSettings::encrypted`].
     pub encrypted: Option<bool>,
+    /// Replaces [`NetworkSettings::direct_ports`].
+    pub direct_ports: Option<bool>,
 }
 
 impl NetworkSettingsChange {
@@ -138,6 +148,7 @@ impl NetworkSettingsChange {
                 .transpose()?,
             subnet_prefix_len: settings.subnet_size.map(check_subnet_size).transpose()?,
             encrypted: settings.encrypted,
+            direct_ports: settings.direct_ports,
         })
     }
 
@@ -151,6 +162,7 @@ impl NetworkSettingsChange {
             address_pools: self.address_pools.clone().unwrap_or(settings.address_pools),
             subnet_prefix_len: self.subnet_prefix_len.unwrap_or(settings.subnet_prefix_len),
             encrypted: self.encrypted.unwrap_or(settings.encrypted),
+            direct_ports: self.direct_ports.unwrap_or(settings.direct_ports),
         };
         changed.validate()?;
         Ok(changed)
@@ -442,7 +454,7 @@ mod tests {
         let settings = |pool: &str, subnet_prefix_len| NetworkSettings {
             address_pools: vec![pool.parse().unwrap()],
             subnet_prefix_len,
-            encrypted: true,
+            ..NetworkSettings::default()
         };
         assert_eq!(NetworkSettings::default().validate(), Ok(()));
         assert_eq!(settings("10.20.0.0/16", 24).validate(), Ok(()));

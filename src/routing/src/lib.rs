@@ -45,6 +45,9 @@ pub struct RouteTable {
     pub ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
     /// The other members that are considered down.
     pub down_nodes: Arc<BTreeSet<NodeId>>,
+    /// The addresses of the other nodes with which this node exchanges connections to published ports
+    /// directly, and not over the ingress network. Empty unless the cluster uses direct ports.
+    pub direct_peers: Arc<BTreeSet<Ipv4Addr>>,
     /// The cluster networks on this node that need rules of their own.
     pub subnets: Subnets,
 }
@@ -292,6 +295,12 @@ impl Router {
     pub fn set_down_nodes(&mut self, nodes: BTreeSet<NodeId>) -> bool {
         *self.table.down_nodes != nodes
             && self.replace_table(RouteTable { down_nodes: Arc::new(nodes), ..RouteTable::clone(&self.table) })
+    }
+
+    /// Sets [`RouteTable::direct_peers`]. Returns true if the table changed.
+    pub fn set_direct_peers(&mut self, peers: BTreeSet<Ipv4Addr>) -> bool {
+        *self.table.direct_peers != peers
+            && self.replace_table(RouteTable { direct_peers: Arc::new(peers), ..RouteTable::clone(&self.table) })
     }
 
     fn compute_service_routes(

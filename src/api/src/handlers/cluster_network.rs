@@ -29,6 +29,7 @@ pub async fn settings(api: &Api) -> ApiResult {
         default_addr_pool: Some(settings.address_pools.iter().map(ToString::to_string).collect()),
         subnet_size: Some(settings.subnet_prefix_len.into()),
         encrypted: Some(settings.encrypted),
+        direct_ports: Some(settings.direct_ports),
     })
 }
 

@@ -43,6 +43,7 @@ impl AddressPoolArgs {
             default_addr_pool: Some(self.default_addr_pool.clone()).filter(|pools| !pools.is_empty()),
             subnet_size: self.default_addr_pool_mask_length,
             encrypted: encryption.map(|switch| switch == Switch::On),
+            direct_ports: None,
         }
     }
 
@@ -57,7 +58,11 @@ impl AddressPoolArgs {
 
 /// Converts an error about a field of the settings to an error about its flag.
 fn flag_error((field, reason): (&str, &str)) -> CliError {
-    let flag = if field == "SubnetSize" { "--default-addr-pool-mask-length" } else { "--default-addr-pool" };
+    let flag = match field {
+        "SubnetSize" => "--default-addr-pool-mask-length",
+        "DirectPorts" => "--direct-ports",
+        _ => "--default-addr-pool",
+    };
     CliError::usage(format!("{flag}: {reason}"))
 }
 
@@ -71,6 +76,10 @@ pub struct SettingsArgs {
     /// Encrypt container traffic between nodes with WireGuard
     #[arg(long, value_name = "on|off", hide_possible_values = true)]
     encryption: Option<Switch>,
+    /// Forward published ports straight to the other nodes' addresses, which is faster; needs
+    /// --encryption off, and the published ports must be open between the nodes
+    #[arg(long, value_name = "on|off", hide_possible_values = true)]
+    direct_ports: Option<Switch>,
     #[command(flatten)]
     address_pools: AddressPoolArgs,
     /// Format the output: json, or a Go template such as '{{.Encrypted}}'
@@ -80,7 +89,8 @@ pub struct SettingsArgs {
 
 /// Runs `peer network settings`: applies the flags, if there are any, and prints the settings.
 pub async fn settings(args: &SettingsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let change = args.address_pools.to_request(args.encryption);
+    let direct_ports = args.direct_ports.map(|switch| switch == Switch::On);
+    let change = ClusterNetworkSettings { direct_ports, ..args.address_pools.to_request(args.encryption) };
     if change != ClusterNetworkSettings::default() {
         let response = client.post::<UpdateResponse>(PATH, &change).await.map_err(|error| {
             error.body().and_then(|body| body.field_and_reason()).map(flag_error).unwrap_or_else(|| error.into())
@@ -96,8 +106,9 @@ pub async fn settings(args: &SettingsArgs, client: &Client, console: &mut Consol
 
 fn format_settings(settings: ClusterNetworkSettings) -> String {
     format!(
-        "Encryption:     {}\nAddress pools:  {}\nMask length:    {}\n",
+        "Encryption:     {}\nDirect ports:   {}\nAddress pools:  {}\nMask length:    {}\n",
         if settings.encrypted == Some(true) { "on (WireGuard)" } else { "off (VXLAN)" },
+        if settings.direct_ports == Some(true) { "on" } else { "off" },
         settings.default_addr_pool.unwrap_or_default().join(", "),
         settings.subnet_size.unwrap_or_default(),
     )

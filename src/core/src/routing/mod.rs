@@ -239,7 +239,8 @@ impl Routes {
     fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) {
         let Some(network) = &mut self.network else { return };
         let old_ingress = network.table().ingress;
-        let NetworkUpdate { changes, ingress_changed } = network.update(cluster);
+        let NetworkUpdate { changes, ingress_changed, direct_peers } = network.update(cluster);
+        self.has_unpublished_change |= direct_peers.is_some_and(|peers| self.router.set_direct_peers(peers));
         let table = network.table();
         if table.ingress != old_ingress {
             self.dirty.extend(cluster.store.services().map(|service| service.id));

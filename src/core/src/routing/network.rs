@@ -16,7 +16,7 @@ use peer_network::table::{DnsClient, Peer, Transport};
 use peer_network::{Change, NetworkTable};
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 /// The length of the id prefix that the engine uses as a container's default hostname.
 const SHORT_ID_LEN: usize = 12;
@@ -51,6 +51,8 @@ pub struct NetworkUpdate {
     pub changes: Vec<Change>,
     /// The nodes whose replicas became reachable or unreachable on the ingress network.
     pub ingress_changed: Vec<NodeId>,
+    /// The new [`peer_routing::RouteTable::direct_peers`], if they may have changed.
+    pub direct_peers: Option<BTreeSet<Ipv4Addr>>,
 }
 
 impl NetworkRoutes {
@@ -147,6 +149,7 @@ impl NetworkRoutes {
 
     /// Recomputes the outdated entries.
     pub fn update(&mut self, cluster: &ClusterState) -> NetworkUpdate {
+        let peers_dirty = self.networks_dirty || !self.dirty_nodes.is_empty();
         if std::mem::take(&mut self.networks_dirty) {
             self.update_networks(cluster);
         }
@@ -165,7 +168,22 @@ impl NetworkRoutes {
         for service in std::mem::take(&mut self.dirty_services) {
             self.update_service(service, cluster);
         }
-        NetworkUpdate { changes: self.builder.take_changes(), ingress_changed }
+        let direct_peers = peers_dirty.then(|| self.direct_peers(cluster));
+        NetworkUpdate { changes: self.builder.take_changes(), ingress_changed, direct_peers }
+    }
+
+    fn direct_peers(&self, cluster: &ClusterState) -> BTreeSet<Ipv4Addr> {
+        if !cluster.store.network_settings().direct_ports {
+            return BTreeSet::new();
+        }
+        // A blocked port belongs to another program, which must not receive the service's traffic.
+        let owns_ports = |node: &NodeId| cluster.store.description(*node).is_some_and(|d| d.blocked_ports.is_empty());
+        let peers = self.ingress_nodes.iter().copied().filter(|node| *node != self.me).filter(owns_ports);
+        let address = |node| match cluster.members.address(node)? {
+            SocketAddr::V4(addr) => Some(*addr.ip()),
+            SocketAddr::V6(_) => None,
+        };
+        peers.filter_map(address).collect()
     }
 
     fn is_on_ingress(&self, node: NodeId, store: &Store) -> bool {

@@ -160,7 +160,7 @@ impl KernelDataPlane {
             userspace_ports: BTreeSet::new(),
             installed: Rules::default(),
             removed_targets,
-            nodes_by_ingress_ip: BTreeMap::new(),
+            nodes_by_target_ip: BTreeMap::new(),
             may_have_stale_connects: true,
             has_stale_udp_flows: false,
             needs_rewrite: existing_rules.is_some(),
@@ -320,7 +320,7 @@ struct Reconciler {
     /// has conntrack entries.
     removed_targets: BTreeMap<Target, Instant>,
     /// The node behind each remote target in `table`, `installed` and `removed_targets`.
-    nodes_by_ingress_ip: BTreeMap<Ipv4Addr, NodeId>,
+    nodes_by_target_ip: BTreeMap<Ipv4Addr, NodeId>,
     /// True from the removal of a target until a poll finds no pending connection attempt to a
     /// removed target.
     may_have_stale_connects: bool,
@@ -420,17 +420,19 @@ impl Reconciler {
     fn record_remote_nodes(&mut self) {
         let targets = self.installed.targets().chain(self.removed_targets.keys().copied());
         let in_use: BTreeSet<Ipv4Addr> = targets.map(|(_, addr)| *addr.ip()).collect();
-        self.nodes_by_ingress_ip.retain(|ip, _| in_use.contains(ip));
+        self.nodes_by_target_ip.retain(|ip, _| in_use.contains(ip));
         for backend in self.table.ports.values().flat_map(|backends| backends.iter()) {
-            if let BackendAddress::Remote { ingress_ip: Some(ip), .. } = backend.address {
-                self.nodes_by_ingress_ip.insert(ip, backend.node);
+            if let BackendAddress::Remote { ingress_ip, agent } = &backend.address {
+                let direct = rules::as_ipv4(agent).map(|addr| *addr.ip());
+                let direct = direct.filter(|ip| self.table.direct_peers.contains(ip));
+                self.nodes_by_target_ip.extend(direct.or(*ingress_ip).map(|ip| (ip, backend.node)));
             }
         }
     }
 
     /// Returns the addresses of the current and recent targets on `nodes`.
-    fn ingress_ips_on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Ipv4Addr> {
-        self.nodes_by_ingress_ip.iter().filter(|(_, node)| nodes.contains(node)).map(|(ip, _)| *ip).collect()
+    fn target_ips_on(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<Ipv4Addr> {
+        self.nodes_by_target_ip.iter().filter(|(_, node)| nodes.contains(node)).map(|(ip, _)| *ip).collect()
     }
 
     async fn on_userspace_event(&mut self, event: MeshEvent) {
@@ -577,7 +579,7 @@ impl Reconciler {
             return; // The adopted rules are still active, and their targets are not in `installed`.
         }
         self.has_stale_udp_flows = false;
-        let down = self.ingress_ips_on(&self.table.down_nodes);
+        let down = self.target_ips_on(&self.table.down_nodes);
         let is_down = |addr: &SocketAddrV4| down.contains(addr.ip());
         self.removed_targets.retain(|(_, addr), since| since.elapsed() < REMOVED_TARGET_MAX_AGE || is_down(addr));
         let targets: BTreeSet<Target> = self.installed.targets().collect();
@@ -751,7 +753,7 @@ impl Reconciler {
             table.local_targets.values().chain(table.draining_targets.values()).filter_map(rules::as_ipv4).collect()
         };
         let stopped = &local(previous) - &local(&self.table);
-        let down = self.ingress_ips_on(&(&*self.table.down_nodes - &*previous.down_nodes));
+        let down = self.target_ips_on(&(&*self.table.down_nodes - &*previous.down_nodes));
         let timeouts = self.timeouts.clone();
         let is_dead = |entry: &ConntrackEntry| {
             stopped.contains(&entry.backend_addr) || down.contains(entry.backend_addr.ip()) && timeouts.is_stuck(entry)

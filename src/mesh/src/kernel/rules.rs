@@ -4,6 +4,9 @@
 //! ingress network to the local replicas, and keeps everything else away from that network. It
 //! covers IPv4 only. IPv6 connections match no rule and reach the userspace listener on the same
 //! port.
+//!
+//! With *direct ports*, a connection to a remote replica goes to the same published port on that
+//! replica's node. That node recognizes the sender's address and selects one of its own replicas.
 
 pub use peer_linux::conntrack::{MARK, Target};
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net};
@@ -37,6 +40,8 @@ pub struct Rules {
     pub ports: BTreeMap<Port, Vec<SocketAddrV4>>,
     /// The local replica behind each ingress address and port.
     pub ingress_targets: BTreeMap<Target, SocketAddrV4>,
+    /// See [`RouteTable::direct_peers`].
+    pub direct_peers: BTreeSet<Ipv4Addr>,
     /// The ingress network and the internal networks.
     pub subnets: Subnets,
     /// The subnets of local replicas. Traffic that is forwarded back into its own subnet is
@@ -47,11 +52,14 @@ pub struct Rules {
 /// Returns the DNAT targets for `port`, or `None` if the userspace listener must handle it. That is
 /// the case for SCTP, for a port without replicas, and if the kernel cannot reach every replica,
 /// for example because one needs a tunnel.
-pub fn dnat_targets(port: Port, backends: &[Backend]) -> Option<Vec<SocketAddrV4>> {
+pub fn dnat_targets(port: Port, backends: &[Backend], direct_peers: &BTreeSet<Ipv4Addr>) -> Option<Vec<SocketAddrV4>> {
     if port.0 == Protocol::Sctp {
         return None;
     }
-    let targets: Vec<SocketAddrV4> = backends.iter().map(dnat_target).collect::<Option<_>>()?;
+    let target = |backend: &Backend| {
+        direct_target(port, backend).filter(|addr| direct_peers.contains(addr.ip())).or_else(|| dnat_target(backend))
+    };
+    let targets: Vec<SocketAddrV4> = backends.iter().map(target).collect::<Option<_>>()?;
     (!targets.is_empty()).then_some(targets)
 }
 
@@ -62,6 +70,12 @@ pub fn dnat_target(backend: &Backend) -> Option<SocketAddrV4> {
         BackendAddress::Remote { ingress_ip: Some(ip), .. } => Some(SocketAddrV4::new(*ip, backend.target)),
         BackendAddress::Local(_) | BackendAddress::Remote { .. } => None,
     }
+}
+
+/// Returns the DNAT target for a remote `backend` of `port` if its node is a direct peer.
+pub fn direct_target(port: Port, backend: &Backend) -> Option<SocketAddrV4> {
+    let BackendAddress::Remote { agent, .. } = &backend.address else { return None };
+    Some(SocketAddrV4::new(*as_ipv4(agent)?.ip(), port.1))
 }
 
 /// Returns `addr` if it is an IPv4 address. The rules support only IPv4.
@@ -79,8 +93,9 @@ impl Rules {
         // Ports with options need features that only the userspace listener has.
         let has_default_options = |port: &Port| table.options(*port) == PortOptions::default();
         let ports = table.ports.iter().filter(|(port, _)| open_ports.contains(port) && has_default_options(port));
-        let mut ports: BTreeMap<_, _> =
-            ports.filter_map(|(port, backends)| Some((*port, dnat_targets(*port, backends)?))).collect();
+        let mut ports: BTreeMap<_, _> = ports
+            .filter_map(|(port, backends)| Some((*port, dnat_targets(*port, backends, &table.direct_peers)?)))
+            .collect();
         for targets in ports.values_mut() {
             let count = targets.len().max(1);
             targets.rotate_left(config.round_robin_offset % count);
@@ -90,6 +105,7 @@ impl Rules {
         Self {
             ports,
             ingress_targets: ingress_targets.collect(),
+            direct_peers: BTreeSet::clone(&table.direct_peers),
             subnets: table.subnets.clone(),
             hairpin_subnets: local_addrs.filter_map(|addr| connected_subnet(*addr.ip(), routes)).collect(),
         }
@@ -118,7 +134,7 @@ impl Rules {
     }
 
     fn is_local(&self, ip: Ipv4Addr) -> bool {
-        self.subnets.ingress.is_none_or(|subnet| !subnet.contains(&ip))
+        self.subnets.ingress.is_none_or(|subnet| !subnet.contains(&ip)) && !self.direct_peers.contains(&ip)
     }
 
     /// Renders an `nft` script that replaces the mesh's table with these rules in one transaction.
@@ -158,12 +174,9 @@ impl Rules {
             let local_ips = targets.iter().map(SocketAddrV4::ip).filter(|ip| self.is_local(**ip));
             let local_ips: Vec<String> = local_ips.map(Ipv4Addr::to_string).collect();
             let skip = (!local_ips.is_empty()).then(|| format!("ip saddr {{ {} }} return", local_ips.join(", ")));
-            let slots: Vec<String> =
-                targets.iter().enumerate().map(|(n, addr)| format!("{n} : {}", format_target(addr))).collect();
-            let (count, slots) = (targets.len(), slots.join(", "));
-            let dnat = format!("meta l4proto {} dnat to numgen inc mod {count} map {{ {slots} }}", port.0.as_str());
-            write_chain(out, &chain(port), skip.into_iter().chain([set_mark(), dnat]))?;
+            write_chain(out, &chain(port), skip.into_iter().chain([set_mark(), round_robin(port.0, targets)]))?;
         }
+        let direct = self.write_direct_ports(out)?;
         let other_address = config.publish_on.map(|address| format!("ip daddr != {address} return"));
         let rules = [
             "fib daddr type != local return",
@@ -172,7 +185,28 @@ impl Rules {
             "ip daddr 127.0.0.0/8 return",
             "meta l4proto . th dport vmap @published_ports",
         ];
-        write_chain(out, "published", other_address.as_deref().into_iter().chain(rules))
+        write_chain(out, "published", direct.into_iter().chain(other_address.as_deref()).chain(rules))
+    }
+
+    /// Writes one chain per port that selects a local replica, and returns the rule that passes the
+    /// direct peers' connections to those chains. A port without a local replica has no such chain,
+    /// so a connection from a peer with an outdated table is forwarded again.
+    fn write_direct_ports(&self, out: &mut String) -> Result<Option<&'static str>, std::fmt::Error> {
+        if self.direct_peers.is_empty() {
+            return Ok(None);
+        }
+        write_collection(out, "set direct_peers", "ipv4_addr", self.direct_peers.iter().map(Ipv4Addr::to_string))?;
+        let mut verdicts = Vec::new();
+        for (port, targets) in &self.ports {
+            let local: Vec<SocketAddrV4> = targets.iter().copied().filter(|addr| self.is_local(*addr.ip())).collect();
+            if !local.is_empty() {
+                let chain = format!("direct_{}_{}", port.0.as_str(), port.1);
+                write_chain(out, &chain, [set_mark(), round_robin(port.0, &local)])?;
+                verdicts.push(format!("{} : goto {chain}", format_port(port)));
+            }
+        }
+        write_collection(out, "map direct_ports", "inet_proto . inet_service : verdict", verdicts.into_iter())?;
+        Ok(Some("ip saddr @direct_peers fib daddr type local meta l4proto . th dport vmap @direct_ports"))
     }
 
     /// Writes the chain `ingress`, which translates ingress addresses to local replicas.
@@ -218,6 +252,7 @@ impl Rules {
             // A container on an internal network has no default route.
             "ip daddr @internal_subnets masquerade".to_owned(),
         ];
+        rules.extend((!self.direct_peers.is_empty()).then(|| "ip daddr @direct_peers masquerade".to_owned()));
         // Until the ingress interface exists, these packets would follow the default route.
         rules.extend(self.subnets.ingress.map(|subnet| format!("ip daddr {subnet} drop")));
         rules.extend(
@@ -272,9 +307,18 @@ pub fn sample() -> Rules {
     Rules {
         ports: BTreeMap::from([((Protocol::Tcp, 80), vec![addr, addr]), ((Protocol::Udp, 80), vec![addr])]),
         ingress_targets: BTreeMap::from([((Protocol::Tcp, addr), addr)]),
+        direct_peers: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 2)]),
         subnets: Subnets { ingress: Some(subnet), internal: BTreeSet::from([subnet]) },
         hairpin_subnets: BTreeSet::from([subnet]),
     }
+}
+
+/// Returns the statement that translates each new connection to the next of `targets`.
+fn round_robin(protocol: Protocol, targets: &[SocketAddrV4]) -> String {
+    let slots: Vec<String> =
+        targets.iter().enumerate().map(|(n, addr)| format!("{n} : {}", format_target(addr))).collect();
+    let (count, slots) = (targets.len(), slots.join(", "));
+    format!("meta l4proto {} dnat to numgen inc mod {count} map {{ {slots} }}", protocol.as_str())
 }
 
 fn format_port(port: &Port) -> String {
@@ -361,6 +405,7 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
 
     #[test]
     fn kernel_forwards_port_only_if_it_reaches_every_replica() {
+        let dnat_targets = |port, backends: &[Backend]| dnat_targets(port, backends, &BTreeSet::new());
         let backends = [local(2), remote(3, REMOTE_IP)];
         let addrs: Vec<SocketAddrV4> = ["172.17.0.2:80", "10.192.0.3:80"].map(|text| text.parse().unwrap()).into();
         assert_eq!(dnat_targets(WEB, &backends), Some(addrs));

@@ -1,7 +1,7 @@
 //! Status of the kernel data plane, built from the installed rules and the conntrack entries.
 
 use super::conntrack::{ConnectionState, ConntrackEntry};
-use super::rules::dnat_target;
+use super::rules::{direct_target, dnat_target};
 use super::{BackendsByPort, MeshView};
 use crate::{PortView, ReplicaState, ReplicaView};
 use peer_routing::{Backend, BackendAddress, Port};
@@ -37,9 +37,16 @@ pub fn merge(
         port.path = "kernel";
         let Some(backends) = backends_by_port.get_mut(&key) else { continue };
         backends.retain(|task, backend| {
-            let Some(addr) = dnat_target(backend) else { return false };
-            let (is_routable, counts) =
-                (targets.contains(&addr), counts_by_addr.get(&addr).copied().unwrap_or_default());
+            let (is_routable, counts) = match direct_target(key, backend).filter(|addr| targets.contains(addr)) {
+                // The other node selects the replica, so its first one gets all of its connections.
+                Some(addr) if port.replicas.iter().any(|replica| replica.task == *task) => {
+                    (true, counts_by_addr.remove(&addr).unwrap_or_default())
+                }
+                _ => {
+                    let Some(addr) = dnat_target(backend) else { return false };
+                    (targets.contains(&addr), counts_by_addr.get(&addr).copied().unwrap_or_default())
+                }
+            };
             let is_listed = port.replicas.iter().any(|replica| replica.task == *task);
             if !is_listed && !is_routable && counts.open == 0 {
                 return false;
