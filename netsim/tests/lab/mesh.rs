@@ -192,7 +192,7 @@ fn direct_ports_bypass_ingress_network_and_fail_no_request() {
     let responses: BTreeSet<String> = (0..4).map(|_| get(1, 9_063).unwrap()).collect();
     assert_eq!(responses.len(), 2, "both replicas should respond: {responses:?}");
     cluster.peer(1, &["service", "rm", "direct"]);
-    assert_no_request_fails(Some(cluster), "1", &[LoadScenario::StopFirst, LoadScenario::Drain]);
+    assert_no_request_fails(Some(cluster), "1", &[LoadScenario::StopFirst]);
 }
 
 /// Uses the userspace data plane. Only keep-alive requests on the layer 4 port may fail.

@@ -56,6 +56,9 @@ fn start_wireguard_go(node: &Node, peer: &Node) -> Process {
     assert_eq!(BufReader::new(control).lines().next().unwrap().unwrap(), "errno=0");
     let address = node.address();
     sh(&node.host, &format!("ip addr add {address}/16 dev {name}; ip link set {name} mtu 1400 up"));
+    for (chain, direction) in [("input", "iifname"), ("output", "oifname")] {
+        sh(&node.host, &format!("nft insert rule inet firewall {chain} {direction} {name} accept"));
+    }
     process
 }
 
