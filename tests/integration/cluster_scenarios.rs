@@ -420,6 +420,34 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_updates_of_one_version_acknowledge_exactly_one() {
+    let cluster = TestCluster::start(3).await;
+    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
+    let id = cluster.create("demo/greeter:1", 0).await;
+    let mut version = cluster.query(0, move |core| core.query().service(id).unwrap().index).await;
+    for round in 0..100 {
+        let nodes = [round % 3, (round + 1) % 3];
+        for node in nodes {
+            let has_version = move |core: &Core| core.query().service(id).is_some_and(|s| s.index == version);
+            cluster.wait_until(node, "the node has the acknowledged version", has_version).await;
+        }
+        let update = |node: usize| {
+            let labels = serde_json::json!({"Labels": {"writer": format!("{round}-{node}")}});
+            let spec_json = cluster.spec("demo/greeter:1", 0, labels);
+            cluster.request(node, Request::UpdateService { id, version: Some(version), spec_json, auth: None })
+        };
+        version = match tokio::join!(update(nodes[0]), update(nodes[1])) {
+            (Ok(receipt), Err(RequestError::OutOfSequence)) | (Err(RequestError::OutOfSequence), Ok(receipt)) => {
+                assert_eq!(receipt.warnings, [], "round {round}");
+                receipt.index
+            }
+            replies => panic!("round {round}: {replies:?}"),
+        };
+    }
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_without_quorum_is_pending_and_applied_later() {
     let mut cluster = TestCluster::start(3).await;
     let id = cluster.create("demo/greeter:1", 3).await;

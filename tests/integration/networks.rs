@@ -84,7 +84,8 @@ async fn changed_settings_apply_to_new_networks_on_every_node() {
     assert!(cli.run(0, change).await.starts_with("Encryption:     on"));
     cli.try_run(0, "network settings --default-addr-pool 10.64.0.0/26").await.expect_error("--default-addr-pool: ");
     cli.run(0, "network settings --encryption off").await;
-    let expected = "Encryption:     off (VXLAN)\nDirect ports:   off\nAddress pools:  10.64.0.0/16\nMask length:    26\n";
+    let expected =
+        "Encryption:     off (VXLAN)\nDirect ports:   off\nAddress pools:  10.64.0.0/16\nMask length:    26\n";
     cli.wait_for_output(1, "network settings", |text| text == expected).await;
     let created = cli.try_run(1, "network create --opt encrypted front").await;
     assert!(created.success() && created.stderr.contains("--encryption on"), "{created:?}");

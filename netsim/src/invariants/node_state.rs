@@ -64,14 +64,14 @@ impl NodeState {
             }
             TraceEvent::LeaseLost { .. } => self.lease = None,
             TraceEvent::Promised { ballot } => self.promised = self.promised.max(Some(*ballot)),
-            TraceEvent::Record { key, stamp, tombstone, value } => {
+            TraceEvent::Record { key, stamp, tombstone, value, .. } => {
                 let version = version(value.as_deref(), *stamp);
                 self.records.insert(key.clone(), StoredRecord { version, tombstone: *tombstone, value: value.clone() });
             }
             TraceEvent::RecordPurged { key } => drop(self.records.remove(key)),
             TraceEvent::RoutesApplied { tasks } => self.routed.clone_from(tasks),
             TraceEvent::SizeLimitReached => self.is_truncated = true,
-            TraceEvent::WriteAccepted { .. } | TraceEvent::StopRequested { .. } => {}
+            TraceEvent::WriteAccepted { .. } | TraceEvent::WriteConflict { .. } | TraceEvent::StopRequested { .. } => {}
         }
     }
 

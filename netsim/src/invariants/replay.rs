@@ -42,6 +42,8 @@ pub struct Replay {
     written: BTreeMap<(NodeId, Hlc), BTreeSet<Key>>,
     /// The author and timestamp of each write that must not be lost.
     acknowledged: BTreeSet<(NodeId, Hlc)>,
+    /// The pending writes that their nodes reported as lost.
+    conflicts: BTreeSet<(NodeId, Hlc)>,
     /// The start of each term: wall-clock milliseconds, the leader's node index, and the term.
     pub terms: Vec<(u64, usize, Term)>,
     /// Number of running tasks that were stopped deliberately during fault-free periods.
@@ -126,7 +128,8 @@ impl Replay {
                 })
             }
             TraceEvent::LeaseHeld { term, .. } => self.check_leader(n, entry, *term),
-            TraceEvent::Record { key, stamp, tombstone, value } => {
+            TraceEvent::Record { key, stamp, write, tombstone, value } => {
+                self.written.entry((write.author, write.hlc)).or_default().insert(key.clone());
                 self.check_record(n, key, *stamp, *tombstone, value.as_deref())
             }
             TraceEvent::RecordPurged { key } => {
@@ -138,6 +141,10 @@ impl Replay {
                 if let Some(id) = self.nodes[n].id.filter(|_| !pending || !self.restored.contains(&n)) {
                     self.acknowledged.insert((id, *index));
                 }
+                None
+            }
+            TraceEvent::WriteConflict { index } => {
+                self.conflicts.extend(self.nodes[n].id.map(|id| (id, *index)));
                 None
             }
             TraceEvent::StopRequested { task } => {
@@ -173,7 +180,6 @@ impl Replay {
         tombstone: bool,
         value: Option<&Value>,
     ) -> Option<Violation> {
-        self.written.entry((stamp.author, stamp.hlc)).or_default().insert(key.clone());
         if let Some(Value::Revision(revision)) = value {
             self.budgets.add_revision(revision.service, revision.id, &revision.spec_json);
         }
@@ -299,7 +305,7 @@ impl Replay {
             if let Some(key) = self.nodes.first().and_then(|first| first.first_difference(state)) {
                 violations.push(Violation::new("S1", format!("n0 and n{n} differ in {key:?}")));
             }
-            for (author, index) in &self.acknowledged {
+            for (author, index) in self.acknowledged.difference(&self.conflicts) {
                 for key in self.written.get(&(*author, *index)).into_iter().flatten() {
                     let stored = state.records.get(key).map(|stored| stored.version);
                     if !covers(stored, *index) {

@@ -133,7 +133,8 @@ impl TraceBuilder {
 }
 
 fn record(key: Key, stamp: Stamp, value: Option<Value>) -> TraceEvent {
-    TraceEvent::Record { key, stamp, tombstone: value.is_none(), value: value.map(Box::new) }
+    let write = peer_model::lineage::WriteId { hlc: stamp.hlc, author: stamp.author };
+    TraceEvent::Record { key, stamp, write, tombstone: value.is_none(), value: value.map(Box::new) }
 }
 
 /// Returns a task that is assigned to node 1.

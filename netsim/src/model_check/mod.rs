@@ -77,6 +77,8 @@ pub struct Scenario {
     /// `views[a][b]` is the liveness of node `b` as seen by node `a`. It is constant and may be
     /// wrong.
     pub views: Vec<Vec<Liveness>>,
+    /// If true, each node treats the nodes that it sees as down as removed by an operator.
+    pub down_nodes_are_removed: bool,
     /// If true, rejection messages may be delivered. Otherwise they are all lost.
     pub deliver_rejections: bool,
     /// The limits of the state space.

@@ -58,6 +58,7 @@ fn with_fixed_voters(name: &'static str, description: &'static str, voters: usiz
         reconfig_timeouts: immediate_reconfig(),
         allow_reconfig: false,
         views: all_others_down(voters),
+        down_nodes_are_removed: false,
         deliver_rejections: false,
         bounds,
     }
@@ -72,6 +73,20 @@ fn with_reconfig(
 ) -> Scenario {
     let nodes = views.len();
     Scenario { nodes, views, allow_reconfig: true, ..with_fixed_voters(name, description, voters, bounds) }
+}
+
+/// Returns a scenario with three voters and no spare. Each node has received the removal of the
+/// nodes that `removed` lists for it, as (observer, target) pairs.
+fn with_removals(
+    name: &'static str,
+    description: &'static str,
+    removed: &[(usize, usize)],
+    bounds: Bounds,
+) -> Scenario {
+    Scenario {
+        down_nodes_are_removed: true,
+        ..with_reconfig(name, description, 3, views_with_down(3, removed), bounds)
+    }
 }
 
 /// Returns the scenarios that are small enough to search exhaustively.
@@ -109,18 +124,16 @@ pub fn exhaustive() -> Vec<Scenario> {
             views_with_down(4, &[(0, 2), (1, 0), (2, 1), (3, 0)]),
             Bounds { elections: 1, candidates: 1, proposals: 2, ..BASE_BOUNDS },
         ),
-        with_reconfig(
+        with_removals(
             "shrinking",
-            "three voters and no spare; the leader sees another voter as down and shrinks the set to itself",
-            3,
-            views_with_down(3, &[(0, 1), (1, 2), (2, 0)]),
+            "three voters and no spare; the leader sees another voter as removed and shrinks the set to itself",
+            &[(0, 1), (1, 2), (2, 0)],
             Bounds { elections: 1, candidates: 1, proposals: 3, ..BASE_BOUNDS },
         ),
-        with_reconfig(
+        with_removals(
             "stale-voter-set",
-            "three voters and no spare; a voter that was removed as down campaigns with its outdated voter set",
-            3,
-            views_with_down(3, &[(0, 1)]),
+            "three voters and no spare; a voter that was removed campaigns with its outdated voter set",
+            &[(0, 1)],
             Bounds { elections: 2, proposals: 2, ..BASE_BOUNDS },
         ),
     ]
@@ -176,11 +189,10 @@ pub fn large() -> Vec<Scenario> {
             views_with_down(5, &[(0, 2), (1, 0), (2, 1), (3, 0), (4, 1)]),
             wide,
         )),
-        with_rejections(with_reconfig(
+        with_rejections(with_removals(
             "three-voters-shrinking",
-            "three voters and no spare; each leader sees another voter as down and shrinks the set to itself",
-            3,
-            views_with_down(3, &[(0, 2), (1, 0), (2, 1)]),
+            "three voters and no spare; each leader sees another voter as removed and shrinks the set to itself",
+            &[(0, 2), (1, 0), (2, 1)],
             wide,
         )),
         with_rejections(with_fixed_voters(

@@ -42,7 +42,7 @@ impl NodeState {
     pub fn start(scenario: &Scenario, node: usize, disk: DurableState, generation: u8, now: MonoTime) -> Self {
         let id = node_id(node);
         let views = &scenario.views[node];
-        let members: BTreeMap<NodeId, Liveness> =
+        let mut members: BTreeMap<NodeId, Liveness> =
             views.iter().enumerate().map(|(other, state)| (node_id(other), *state)).collect();
         let seed = u64::from(generation);
         let mut lease = Lease::new(id, scenario.timing, disk.clone(), generation == 0, seed, now)
@@ -51,6 +51,10 @@ impl NodeState {
             lease.forbid_changes();
         }
         lease.set_members(&members, now);
+        if scenario.down_nodes_are_removed {
+            members.retain(|_, liveness| *liveness != Liveness::Down);
+            lease.set_members(&members, now);
+        }
         // This call comes last, so that the first election is scheduled with the membership view.
         let lease = lease.without_optional_delays(now);
         let mut node_state = Self { lease, now, disk, held_term: None, hash: 0, future_hashes: [0; 2] };

@@ -22,6 +22,7 @@ use peer_core::inspect::PersistedState;
 use peer_core::io::{Boot, Effect, Event, FirstBoot, Notice, PersistId, Request, Timing};
 use peer_model::engine::{EngineOp, OpError, OpId};
 use peer_model::ids::{ClusterId, NodeId};
+use peer_model::lineage::WriteId;
 use peer_model::node::Availability;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -219,8 +220,12 @@ impl Cluster {
 
     /// Sends an operator request to node `n`. The reply is checked if `pending` is given.
     pub fn request(&mut self, ctx: &mut Context, n: usize, request: Request, pending: Option<PendingRequest>) {
+        let store = self.nodes[n].core.as_ref().map(|core| core.inspect().store());
+        let base =
+            store.zip(pending.as_ref()).and_then(|(store, pending)| Some(store.record(&pending.key)?.write_id()));
         let id = self.requests.register(pending);
         self.dispatch(ctx, n, Event::Request { id, request });
+        self.requests.record_proposal(id, &self.nodes, base);
     }
 
     /// Passes an event to node `n`'s core, executes the resulting effects and runs the checks. Does
@@ -299,7 +304,13 @@ impl Cluster {
                 }
                 self.check.membership.check_liveness_notice(ctx, &self.nodes, n, node, false);
             }
-            Notice::VoterSetChanged { voters } => self.voters = voters,
+            Notice::VoterSetChanged { voters } => {
+                check::lease::check_voter_count(ctx, &self.nodes, n, &self.voters, &voters);
+                self.voters = voters;
+            }
+            Notice::WriteConflict { index, .. } => {
+                self.check.history.record_conflict(WriteId { hlc: index, author: self.nodes[n].id });
+            }
             _ => {}
         }
     }

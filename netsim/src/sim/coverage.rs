@@ -33,6 +33,9 @@ pub const ALL: &[&str] = &[
     "a write was acknowledged after a full disk had failed it",
     "a write was accepted as pending",
     "a write was rejected",
+    "a write lost a race",
+    "a pending write was reported as a conflict",
+    LEADER_RESIGNED,
     "an operator retried a request",
     "an operator rolled back",
     "an update completed",
@@ -56,6 +59,9 @@ pub const ALL: &[&str] = &[
 
 /// The probe for a detected disk rollback. Only the `rewind` profile can reach it.
 pub const DISK_ROLLBACK_DETECTED: &str = "a disk rollback was detected";
+
+/// The probe for a leader that gave up the lease.
+pub const LEADER_RESIGNED: &str = "a leader resigned because of its clock";
 
 /// Hit counts by probe name.
 #[derive(Debug, Clone, Default)]

@@ -324,11 +324,6 @@ fn end_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, fault_index: u
     } else if cluster.nodes[n].writes_rejected {
         replace_machine(ctx, cluster, n, SECOND);
         if cluster.nodes[n].writes_rejected {
-            // While this node leads, no voter can be added to replace it. An operator would
-            // restart its agent.
-            if ctx.faults_ended && cluster.nodes.leader(ctx.now) == Some(n) {
-                restart(ctx, cluster, n, SECOND);
-            }
             ctx.mark_disturbed(SECOND);
             ctx.schedule_in(SECOND, SimEvent::EndFault(fault_index));
         }

@@ -232,6 +232,13 @@ pub struct Nodes {
 }
 
 impl Nodes {
+    /// Returns whether the pending writes of a node must survive: it is running, has its original
+    /// disk, and its writes are not rejected.
+    pub fn is_intact(&self, id: NodeId) -> bool {
+        let node = self.index_of(id).map(|n| &self[n]).filter(|node| node.id == id);
+        node.is_some_and(|node| node.core.is_some() && !node.gone && !node.was_restored && !node.writes_rejected)
+    }
+
     /// Creates the machines of a plan, with random ids and clock errors. No agent is running yet.
     pub fn new(plan: &Plan, rng: &mut Rng) -> Self {
         let nodes: Vec<Node> = (0..plan.total_nodes()).map(|index| Node::new(index, plan, rng)).collect();

@@ -1,6 +1,6 @@
 //! Turns the notices of the cores into log lines and coverage probes.
 
-use super::coverage::{Coverage, DISK_ROLLBACK_DETECTED};
+use super::coverage::{Coverage, DISK_ROLLBACK_DETECTED, LEADER_RESIGNED};
 use super::node::Nodes;
 use peer_core::Core;
 use peer_core::io::Notice;
@@ -29,7 +29,7 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
         }
         Notice::RolloutState { state, message, .. } => format!("rollout {state}: {message}"),
         Notice::Removed => "was removed from the cluster".to_owned(),
-        Notice::Warning(text) => format!("warning: {text}"),
+        Notice::Warning(text) | Notice::WriteConflict { message: text, .. } => format!("warning: {text}"),
     }
 }
 
@@ -58,6 +58,8 @@ pub fn hit_probes(coverage: &mut Coverage, core: Option<&Core>, voters: &[NodeId
         }
         Notice::RolloutState { state: "rollback_completed", .. } => coverage.hit("a rollback completed"),
         Notice::RolloutState { state: "completed", .. } => coverage.hit("an update completed"),
+        Notice::WriteConflict { .. } => coverage.hit("a pending write was reported as a conflict"),
+        Notice::Warning(text) if text.contains("giving up the lease") => coverage.hit(LEADER_RESIGNED),
         Notice::Warning(text) if text.contains("disk was restored") => coverage.hit(DISK_ROLLBACK_DETECTED),
         _ => {}
     }

@@ -1,9 +1,12 @@
 //! Operator requests that are waiting for a reply.
 
 use super::check::Checkers;
+use super::check::history::{OperatorWrite, Response};
 use super::context::Context;
 use super::node::Nodes;
-use peer_core::io::{Reply, RequestId};
+use peer_core::inspect::PersistedState;
+use peer_core::io::{Reply, RequestError, RequestId};
+use peer_model::lineage::WriteId;
 use peer_model::record::Key;
 use std::collections::BTreeMap;
 
@@ -24,6 +27,8 @@ pub struct PendingRequest {
 #[derive(Debug, Default)]
 pub struct Requests {
     pending: BTreeMap<RequestId, PendingRequest>,
+    /// The proposals that the pending requests have made.
+    writes: BTreeMap<RequestId, OperatorWrite>,
     last_id: u64,
 }
 
@@ -34,6 +39,16 @@ impl Requests {
         let id = RequestId(self.last_id);
         self.pending.extend(request.map(|request| (id, request)));
         id
+    }
+
+    /// Records the proposal of a request that its node has just handled, if it made one. `base` is
+    /// the version that the node had before.
+    pub fn record_proposal(&mut self, id: RequestId, nodes: &Nodes, base: Option<WriteId>) {
+        let Some(PendingRequest { node, key, .. }) = self.pending.get(&id) else { return };
+        let record = nodes[*node].core.as_ref().and_then(|core| core.inspect().store().record(key));
+        if let Some(write) = record.and_then(|record| record.lineage.head()).filter(|write| Some(*write) != base) {
+            self.writes.insert(id, OperatorWrite { key: key.clone(), base, id: write });
+        }
     }
 
     /// Forgets the requests to a node whose process has ended.
@@ -53,7 +68,8 @@ impl Requests {
     ) {
         check.ids.check_single_reply(ctx, node, id);
         let Some(request) = self.pending.remove(&id) else { return };
-        match reply {
+        let write = self.writes.remove(&id);
+        let response = match reply {
             Ok(accepted) => {
                 let pending = accepted.pending().is_some();
                 ctx.log(Some(node), || {
@@ -62,19 +78,37 @@ impl Requests {
                 });
                 if pending {
                     ctx.coverage.hit("a write was accepted as pending");
-                    check.records.check_pending_write(ctx, nodes, node, request.key, accepted.index);
+                    match &write {
+                        Some(write) => {
+                            let on_disk = nodes[node].disk.image().record(&write.key);
+                            check.history.check_pending_write(ctx, node, write, on_disk.as_ref());
+                        }
+                        None => check.records.check_pending_removal(ctx, nodes, node, request.key, accepted.index),
+                    }
+                    Some(Response::Pending)
                 } else {
                     if nodes[node].write_failed_at > request.sent_at {
                         ctx.coverage.hit("a write was acknowledged after a full disk had failed it");
                     }
-                    check.records.check_committed_write(ctx, nodes, node, request.key, accepted.index);
+                    check
+                        .records
+                        .check_committed_write(ctx, nodes, &request, accepted.index)
+                        .then_some(Response::Acknowledged)
                 }
             }
             Err(error) => {
                 ctx.coverage.hit("a write was rejected");
                 let text = error.to_string();
                 ctx.log(Some(node), || format!("op {} rejected: {text}", request.op));
+                // A write that was not saved is applied when the disk recovers.
+                (!matches!(error, RequestError::NotSaved { .. })).then_some(Response::Rejected)
             }
+        };
+        if let Some((write, response)) = write.zip(response) {
+            if response == Response::Rejected {
+                ctx.coverage.hit("a write lost a race");
+            }
+            check.history.check_response(ctx, write, response);
         }
     }
 }

@@ -189,7 +189,7 @@ impl World {
             faults::remove_replaced(ctx, cluster);
             faults::power_off_stranded_node(ctx, cluster);
             workload::recreate_missing_network(ctx, cluster);
-            self.convergence.check(ctx, &cluster.nodes, &cluster.check.records);
+            self.convergence.check(ctx, &cluster.nodes, &cluster.check);
         } else if ctx.now >= self.faults_end_at {
             self.faults.end_all(ctx, cluster);
         }

@@ -13,7 +13,12 @@ fn simulator_detects_every_injected_bug() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     println!("{stdout}");
     assert!(output.status.success(), "{stdout}");
-    for expected in ["duplicate-address: N1", "confirms-before-network-applied: N2", "dns-ignores-networks: N3"] {
+    for expected in [
+        "last-writer-wins: S7",
+        "duplicate-address: N1",
+        "confirms-before-network-applied: N2",
+        "dns-ignores-networks: N3",
+    ] {
         assert!(stdout.contains(expected), "{expected}: {stdout}");
     }
 }

@@ -1,9 +1,10 @@
 //! Simulator tests: a few seeds of each profile, determinism, and the regression plans in `seeds/`.
 
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::Plan;
+use netsim::sim::plan::{Fault, Op, Plan, PlannedFault, PlannedOp};
 use netsim::sim::run::{TraceLevel, run};
 use netsim::sim::scale::cluster::BenchCluster;
+use netsim::sim::trace::TimelineEvent;
 use std::path::Path;
 
 const SIZE: RunSize = RunSize { nodes: 5, secs: 60 };
@@ -77,6 +78,29 @@ fn new_cluster_has_three_voters_within_one_second() {
         let secs = BenchCluster::time_to_three_voters(3, seed);
         println!("seed {seed}: {secs} s");
         assert!(secs <= 1.0, "seed {seed}: reaching three voters took {secs} s");
+    }
+}
+
+/// The first node leads at the start, and the update gives it something to write.
+#[test]
+fn leader_that_cannot_make_progress_is_replaced() {
+    const DAYS_MS: i64 = 3 * 24 * 60 * 60 * 1_000;
+    let (node, duration_ms) = (0, 40_000);
+    let jump = |offset_ms| Fault::LargeClockJump { node, offset_ms, duration_ms, replace_after_ms: 1_000 };
+    let stuck_disk = Fault::DiskSlow { node, extra_ms: duration_ms, duration_ms };
+    for fault in [jump(DAYS_MS), jump(-DAYS_MS), Fault::DiskFull { node, duration_ms }, stuck_disk] {
+        let mut plan = generate_plan(1, Profile::Calm, SIZE);
+        let op = Op::Availability { target: 4, to: "pause".to_owned() };
+        plan.ops = vec![PlannedOp { at_ms: 16_000, node: 1, retry_after_ms: None, op }];
+        plan.faults = vec![PlannedFault { at_ms: 15_000, fault: fault.clone() }];
+        let outcome = run(&plan, TraceLevel::Events);
+        assert_eq!(outcome.violation, None, "{fault:?}");
+        let elections = outcome.trace.marks.iter().filter_map(|(at_us, event)| match event {
+            TimelineEvent::Lease(leader, Some(_)) => Some((at_us / 1_000_000, *leader)),
+            _ => None,
+        });
+        let elections: Vec<_> = elections.collect();
+        assert!(matches!(elections[..], [(0, 0), (16..26, 1..)]), "{fault:?}: {elections:?}");
     }
 }
 

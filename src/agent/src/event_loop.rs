@@ -347,6 +347,7 @@ impl EventLoop {
             Notice::NodeUp(node) => tracing::info!(%node, "node is up"),
             Notice::NodeDown(node) => tracing::warn!(%node, "node is down"),
             Notice::LeaseAcquired { term } => tracing::info!(term, "this node holds the lease"),
+            Notice::WriteConflict { message, .. } => tracing::warn!("{message}"),
             Notice::LeaseLost { term } => tracing::info!(term, "this node no longer holds the lease"),
             Notice::VoterSetChanged { voters } => tracing::info!(?voters, "voter set changed"),
             Notice::TaskStatus { task, phase, error } => {

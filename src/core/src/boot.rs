@@ -1,6 +1,6 @@
 //! Startup of the core, either from persisted state or as a new node.
 
-use crate::cluster::{ClusterState, Members, SpecCache};
+use crate::cluster::{ClusterState, Conflicts, Members, SpecCache};
 use crate::cluster_events::ChangeTracker;
 use crate::housekeeping::Housekeeping;
 use crate::io::{Boot, Effect, FirstBoot};
@@ -82,13 +82,14 @@ impl Core {
                 id: boot.cluster,
                 store,
                 specs: SpecCache::default(),
+                conflicts: Conflicts::default(),
                 members: Members::new(me, boot.addr, membership),
                 lease: Lease::new(me, lease_timing, durable.clone(), boot.first_boot.is_some(), seed ^ 2, now.mono),
             },
             outbox: Outbox::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
             replication: Replication::new(now.mono),
-            pending_writes: PendingWrites::new(timing.probe_rtt),
+            pending_writes: PendingWrites::default(),
             leader: Leader::default(),
             local: LocalTasks::new(owner, worker),
             permits: PermitClient::default(),

@@ -288,6 +288,13 @@ pub enum Notice {
         /// The rollout's status message.
         message: String,
     },
+    /// A pending write of this node lost to another write.
+    WriteConflict {
+        /// The `Version.Index` that the write's client received.
+        index: Hlc,
+        /// A description for the operator.
+        message: String,
+    },
     /// This node was removed from the cluster.
     Removed,
     /// A problem or its resolution, described for the operator.
@@ -423,7 +430,7 @@ pub struct WriteReceipt {
 }
 
 impl WriteReceipt {
-    /// Returns the warning that a majority of the voters has not stored the write yet, if any.
+    /// Returns the warning that the write is not committed yet, if any.
     pub fn pending(&self) -> Option<&Warning> {
         self.warnings.iter().find(|warning| warning.code == WarningCode::Pending)
     }

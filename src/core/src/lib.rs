@@ -16,7 +16,7 @@
 //! | `cluster` | The records, the members and the lease |
 //! | `replication` | When and where records are sent |
 //! | `requests` | Validation of operator requests, and the wait for a quorum |
-//! | `leader` | Catching up, planning, allocating addresses and granting run permits |
+//! | `leader` | Catching up, committing writes, planning, allocating addresses and granting run permits |
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
 //! | `housekeeping`, `shutdown` | Periodic cleanup, and the agent's exit |
@@ -56,7 +56,7 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::Liveness;
 use peer_model::object::ObjectKind;
-use peer_model::record::{Key, Value};
+use peer_model::record::{Key, Term, Value};
 use peer_model::time::{MonoTime, Now};
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
@@ -202,9 +202,9 @@ impl Core {
     /// The second phase makes decisions. It starts only when every component has seen the current
     /// records:
     ///
-    /// 6. Permit requests come before the leader, which can then respond to its own requests in
-    ///    this pass.
-    /// 7. The leader plans and grants permits.
+    /// 6. Permit and commit requests come before the leader, which can then respond to its own
+    ///    requests in this pass.
+    /// 7. The leader commits writes, plans and grants permits.
     /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for the
     ///    latest table version, so that version must already reflect the received records.
     /// 9. Replies come after the routes, because they report port conflicts.
@@ -263,15 +263,18 @@ impl Core {
             self.deliver(leader, request, now);
             progressed = true;
         }
+        for (leader, request) in self.pending_writes.poll_requests(&mut self.cluster, now.mono) {
+            self.deliver(leader, request, now);
+        }
         let step = self.leader.step(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
         progressed |= step.progressed;
-        step.grants.into_iter().for_each(|(node, grant)| self.deliver(node, grant, now));
+        step.responses.into_iter().for_each(|(node, response)| self.deliver(node, response, now));
         let Self { cluster, outbox, routes, deregistrations, local, pending_writes, .. } = self;
         progressed |= routes.publish(cluster, &local.worker, outbox);
         progressed |= deregistrations.finish_confirmed(routes, &cluster.store, &mut local.worker, now);
         progressed |= deregistrations.confirm_applied(routes, &cluster.store, &cluster.members, outbox);
         pending_writes.reply_to_finished(cluster, routes, outbox, now.mono);
-        progressed | pending_writes.quorum_probe.measure(&mut cluster.members, cluster.lease.voter_set(), now.mono)
+        progressed
     }
 
     fn handle_timers(&mut self, now: Now) {
@@ -404,6 +407,12 @@ impl Core {
                 let grant = PermitGrant { number, leadership_id, tasks };
                 self.permits.handle_grant(from, grant, &mut self.local.worker, outbox, now);
             }
+            Message::CommitRequest { key, after } => self.leader.handle_commit_request(from, key, after, now.mono),
+            Message::Committed(version) => {
+                self.pending_writes.handle_committed(&version, (from == cluster.me()).then(|| outbox.last_persist()));
+            }
+            Message::ClockRequest => cluster.members.send(from, &Message::ClockResponse { wall: now.wall }, outbox),
+            Message::ClockResponse { wall } => self.leader.handle_clock_response(from, wall, cluster, now),
             Message::LegacyDeltaRequest { .. } | Message::LegacyDelta { .. } | Message::LegacyPushAck { .. } => {}
         }
     }
@@ -542,6 +551,12 @@ impl Core {
                 ));
                 self.cluster.lease.on_disk_restored(now.mono);
             }
+            Output::WritesLost { record, writes } => {
+                let ClusterState { store, conflicts, .. } = &mut self.cluster;
+                for write in writes.into_iter().filter(|write| !self.pending_writes.informs_client_of(*write)) {
+                    conflicts.report(&record, write, store, &mut self.outbox, now.mono);
+                }
+            }
             Output::Rejected { author, reason } => {
                 self.outbox.warn(format!("rejected a record written by node {author}: {reason}"));
             }
@@ -549,13 +564,20 @@ impl Core {
     }
 
     fn on_record_changed(&mut self, key: Key, now: Now) {
-        let Self { cluster: ClusterState { store, specs, members, lease, .. }, outbox, leader, local, routes, .. } =
-            self;
+        let Self {
+            cluster: ClusterState { store, specs, members, lease, conflicts, .. },
+            outbox,
+            leader,
+            local,
+            routes,
+            ..
+        } = self;
         self.changes.record_changed(&key);
-        if key.is_leader_owned()
-            && let Some(record) = store.record(&key)
-        {
+        if let Some(record) = store.record(&key).filter(|record| record.stamp.term != Term::ZERO) {
             lease.observe_term(record.stamp.term, now.mono);
+        }
+        if let Some(record) = store.record(&key).filter(|record| !record.lineage.is_empty()) {
+            conflicts.record_changed(record, outbox);
         }
         match key {
             Key::Task(id) => {

@@ -21,7 +21,8 @@ pub enum RequestError {
     /// The name is taken. A concurrent write on another node may have taken the name.
     #[error("{} {}{} already exists", .0.kind, name_prefix(&.0.kind), .0.name)]
     AlreadyExists(ResourceRef),
-    /// The request was based on a stale version, or a concurrent write replaced it.
+    /// The request was based on a stale version, or it lost to a concurrent write. If it changed
+    /// several objects, the changes to the others may have taken effect.
     #[error("update out of sequence")]
     OutOfSequence,
 
@@ -133,7 +134,7 @@ pub enum RequestError {
 
     /// Removing the voter would leave the cluster without a quorum.
     #[error(
-        "removing this node would leave only {alive} of {voters} voters alive, which is not a majority: restart the voters that are down, or wait until the cluster has replaced them; if they are permanently lost, run `peer cluster recover` first"
+        "removing this node would leave only {alive} of {voters} voters alive, which is not a majority: restart the voters that are down, or remove them first; if a majority is permanently lost, run `peer cluster recover` first"
     )]
     QuorumAtRisk {
         /// The number of live voters that would remain.

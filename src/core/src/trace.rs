@@ -1,9 +1,10 @@
 //! Trace recorder: logs what a real agent does, so that the invariants can be checked later.
 
-use crate::io::Effect;
+use crate::io::{Effect, Notice};
 use crate::{Core, inspect};
 use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::lineage::WriteId;
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
 use peer_model::service::Revision;
 use peer_model::time::{MonoTime, Now, WallTime};
@@ -58,6 +59,8 @@ pub enum TraceEvent {
         key: Key,
         /// The new version.
         stamp: Stamp,
+        /// The write that produced the value.
+        write: WriteId,
         /// True for a deletion. Distinguishes a deletion from an omitted value.
         tombstone: bool,
         /// The value, or `None` if it is deleted or confidential.
@@ -74,6 +77,11 @@ pub enum TraceEvent {
         index: Hlc,
         /// True if the reply warned that a majority has not stored the write.
         pending: bool,
+    },
+    /// The node reported that a pending write lost to another write.
+    WriteConflict {
+        /// The hybrid time of the write.
+        index: Hlc,
     },
     /// The node instructed the engine to stop or remove a container.
     StopRequested {
@@ -143,6 +151,7 @@ impl TraceRecorder {
                 let pending = receipt.pending().is_some();
                 TraceEvent::WriteAccepted { index: receipt.index, pending }
             }
+            Effect::Notice(Notice::WriteConflict { index, .. }) => TraceEvent::WriteConflict { index: *index },
             _ => return None,
         };
         Some(TraceEntry { at: now.mono.0, wall: now.wall, events: vec![event] })
@@ -203,7 +212,7 @@ fn redacted_record(record: &Record) -> TraceEvent {
         Some(value) => Some(value.clone()),
     };
     let (key, tombstone) = (record.key.clone(), record.value.is_none());
-    TraceEvent::Record { key, stamp: record.stamp, tombstone, value: value.map(Box::new) }
+    TraceEvent::Record { key, stamp: record.stamp, write: record.write_id(), tombstone, value: value.map(Box::new) }
 }
 
 /// Extracts the task id from a container name. The id's position varies, because a service name may
@@ -241,7 +250,8 @@ mod tests {
         for (key, value) in
             [(Key::Revision(service, id), Value::Revision(revision)), (Key::Cluster, Value::Cluster(settings))]
         {
-            let event = redacted_record(&Record { key, value: Some(value), stamp, seq: 1 });
+            let event =
+                redacted_record(&Record { key, value: Some(value), stamp, seq: 1, lineage: Default::default() });
             let text = serde_json::to_string(&event).unwrap();
             assert!(!text.contains("a-login") && !text.contains("a-secret"), "{text}");
             // The event survives a JSON round trip.

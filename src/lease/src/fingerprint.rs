@@ -59,6 +59,8 @@ impl Lease {
             // Informational only.
             leader_hint: _,
             shutting_down,
+            // Only delays campaigns, and the model has no resignations.
+            resigned_until: _,
             changes_allowed,
             changes_gated: _,
             removed,

@@ -53,6 +53,8 @@ const MAX_FORCED_VOTERS: usize = 5;
 const MAX_ROUND: u64 = u64::MAX / 2;
 /// How many rounds a forced recovery skips, to exceed those that the lost voters may have used.
 const FORCED_RECOVERY_ROUND_GAP: u64 = 1_000;
+/// How long a node that resigned lets the other voters campaign first.
+const RESIGNATION_PERIOD: Duration = Duration::from_secs(10 * 60);
 
 /// The durations of the lease protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -227,6 +229,8 @@ pub struct Lease {
     leader_hint: Option<(Term, MonoTime)>,
     /// True while the agent is shutting down. The node still votes but does not campaign.
     shutting_down: bool,
+    /// Until this time the node campaigns late, because it resigned.
+    resigned_until: MonoTime,
     /// False while the next change of the voter set waits for [`Lease::allow_changes`].
     changes_allowed: bool,
     /// True if the caller must allow each change of the voter set individually.
@@ -276,6 +280,7 @@ impl Lease {
             failed_campaigns: 0,
             leader_hint: None,
             shutting_down: false,
+            resigned_until: MonoTime(0),
             changes_allowed: true,
             changes_gated: false,
             members: Members::default(),
@@ -527,6 +532,20 @@ impl Lease {
     /// This node does not campaign again.
     pub fn release(&mut self, now: MonoTime) {
         self.shutting_down = true;
+        self.hand_over(now);
+    }
+
+    /// Releases the lease because this node cannot do the leader's work (R9).
+    ///
+    /// For the next ten minutes, the node campaigns two grant durations later than the other
+    /// voters. It therefore leads again only if no other voter can.
+    pub fn resign(&mut self, now: MonoTime) {
+        self.resigned_until = now + RESIGNATION_PERIOD;
+        self.revert_pending_change();
+        self.hand_over(now);
+    }
+
+    fn hand_over(&mut self, now: MonoTime) {
         if let Role::Leading(leading) = &self.role {
             let ballot = leading.ballot;
             for to in self.other_voters() {

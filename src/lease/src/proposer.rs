@@ -165,7 +165,8 @@ impl Lease {
         }
         let earliest = self.conflicting_grant_expiry(self.me, from).unwrap_or(from);
         let delay = self.candidate_delay();
-        self.campaign_at = Some(earliest + delay);
+        let handicap = if from < self.resigned_until { self.timing.grant_duration * 2 } else { Duration::ZERO };
+        self.campaign_at = Some(earliest + delay + handicap);
     }
 
     /// Returns how long this candidate waits before it campaigns.
@@ -579,7 +580,7 @@ impl Lease {
 
     /// Reverts an uncommitted change at the end of a term, so that the next campaign counts votes
     /// against the last committed voters.
-    fn revert_pending_change(&mut self) {
+    pub(super) fn revert_pending_change(&mut self) {
         let Role::Leading(leading) = &self.role else { return };
         if let Some(previous) = leading.change.as_ref().and_then(|change| change.previous.clone()) {
             self.store_next_voter_set(previous);

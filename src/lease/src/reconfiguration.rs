@@ -1,8 +1,9 @@
 //! Automatic reconfiguration of the voter set by the leader (R6, R8).
 //!
 //! The leader grows the set with the cluster, replaces failed voters, and shrinks the set when no
-//! replacement is available. Nodes can therefore fail one after another without loss of the quorum.
-//! A *spare* is a live non-voter that could become a voter.
+//! replacement is available. Nodes can therefore fail one after another without loss of the quorum,
+//! until two remain. Three voters become fewer only when an operator removes one of them from the
+//! cluster. A *spare* is a live non-voter that could become a voter.
 //!
 //! A failed voter is removed only after its replacement has become a voter (three voters, then
 //! four, then three). Until then the failed voter may return and vote, which matters if another
@@ -108,6 +109,8 @@ struct ReconfigPlanner<'a> {
     me: NodeId,
     voter_set: &'a VoterSet,
     members: &'a Members,
+    /// The nodes that operators are known to have removed from the cluster.
+    removed: &'a BTreeSet<NodeId>,
     leading: &'a Leading,
     timeouts: ReconfigTimeouts,
     /// How long a node counts as responsive after it accepted a proposal.
@@ -136,10 +139,15 @@ impl ReconfigPlanner<'_> {
     }
 
     /// Returns true if `node` was removed from the cluster. Removal is either observed, or inferred
-    /// for a node that is not a known member and is silent.
+    /// for a node that is not a known member and is silent. The last three voters need proof.
     fn is_removed(&self, node: NodeId) -> bool {
-        let unknown = !self.members.contains(node);
-        self.members.departed.contains(&node) || (unknown && self.silence(node) >= self.timeouts.replace_after)
+        let is_presumed = !self.members.contains(node) && self.silence(node) >= self.timeouts.replace_after;
+        self.members.departed.contains(&node) || self.removed.contains(&node) || (is_presumed && !self.is_minimal())
+    }
+
+    /// Returns true if the set would no longer tolerate a failure if it lost a voter.
+    fn is_minimal(&self) -> bool {
+        self.voter_set.voters.len() == MIN_FAULT_TOLERANT_VOTERS
     }
 
     /// Returns true if `node` has been down for long enough. A voter must also be silent, because
@@ -161,8 +169,12 @@ impl ReconfigPlanner<'_> {
         self.members.states.keys().filter(|n| !self.is_dead(**n)).count() + unknown_voters
     }
 
+    /// Returns the desired number of voters. Failures never reduce it below three, because a single
+    /// disk would then acknowledge writes, and a failed voter that returns could not restore the
+    /// quorum.
     fn target(&self) -> usize {
-        target_size(self.stable_cluster_size())
+        let is_fault_tolerant = self.voter_set.voters.len() >= MIN_FAULT_TOLERANT_VOTERS;
+        target_size(self.stable_cluster_size()).max(if is_fault_tolerant { MIN_FAULT_TOLERANT_VOTERS } else { 1 })
     }
 
     /// Returns how long a node must have been alive before it is tried as a voter.
@@ -244,7 +256,8 @@ impl ReconfigPlanner<'_> {
         }
         let replacement = self.verified_spares().first().copied().map(Step::Add);
         // Without a replacement, remove a dead voter but keep one that is alive and unresponsive.
-        replacement.or_else(|| self.is_dead(failed_voter).then_some(Step::Remove(failed_voter)))
+        let may_remove = self.is_dead(failed_voter) && !self.is_minimal();
+        replacement.or_else(|| may_remove.then_some(Step::Remove(failed_voter)))
     }
 
     fn resize(&self) -> Option<Step> {
@@ -276,6 +289,7 @@ impl Lease {
             me: self.me,
             voter_set: &self.durable.voter_set,
             members: &self.members,
+            removed: &self.removed,
             leading,
             timeouts: self.reconfig_timeouts,
             responsive_window: self.timing.grant_duration,

@@ -397,20 +397,54 @@ fn cluster_keeps_leader_as_nodes_fail_one_by_one() {
         let mut world = World::all_up(seed, 7, 1);
         world.run(20 * SECOND);
         assert_eq!(world.voters().len(), 5);
-        for survivors in (1..7).rev() {
-            // Two nodes have only one voter, so the cluster survives only the failure of the other
-            // node.
+        for survivors in (2..7).rev() {
             let up = world.running_nodes();
-            let leader = world.leader();
-            let possible_victims: Vec<usize> = up.into_iter().filter(|n| survivors > 1 || Some(*n) != leader).collect();
-            let victim = possible_victims[world.rng.random_range(0..possible_victims.len())];
+            let victim = up[world.rng.random_range(0..up.len())];
             world.crash(victim);
             world.run(45 * SECOND);
             expect_leader(&mut world, 0);
-            let expected = [0, 1, 1, 3, 3, 5, 5][survivors];
+            let expected = [0, 0, 3, 3, 3, 5, 5][survivors];
             assert_eq!(world.voters().len(), expected, "{survivors} nodes left: {:?}", world.voters());
-            assert!(world.voters().iter().all(|v| world.nodes[*v].lease.is_some()), "a dead node is still a voter");
+            let dead_voters = world.voters().iter().filter(|v| world.nodes[**v].lease.is_none()).count();
+            assert_eq!(dead_voters, usize::from(survivors == 2), "{survivors} nodes left: {:?}", world.voters());
         }
+    }
+}
+
+#[test]
+fn voter_that_was_down_for_long_restores_quorum_of_three() {
+    for seed in 0..10 {
+        let mut world = World::all_up(seed, 3, 3);
+        let leader = expect_leader(&mut world, 2 * SECOND);
+        world.crash((leader + 1) % 3);
+        world.run(60 * SECOND);
+        expect_voters(&mut world, 0, &[0, 1, 2]);
+        world.crash(leader);
+        world.start((leader + 1) % 3);
+        assert_ne!(expect_leader(&mut world, 15 * SECOND), leader);
+    }
+}
+
+#[test]
+fn three_voters_shrink_to_one_when_operator_removes_node() {
+    let mut world = World::all_up(3, 3, 3);
+    let leader = expect_leader(&mut world, 2 * SECOND);
+    world.remove((leader + 1) % 3);
+    expect_voters(&mut world, 10 * SECOND, &[leader]);
+}
+
+#[test]
+fn resigned_leader_loses_later_elections_while_another_voter_can_win() {
+    for seed in 0..20 {
+        let mut world = World::all_up(seed, 3, 3);
+        let resigned = expect_leader(&mut world, 2 * SECOND);
+        world.run(5 * SECOND);
+        world.call(resigned, Lease::resign);
+        let second = expect_leader(&mut world, SECOND);
+        assert_ne!(second, resigned);
+        world.run(10 * SECOND);
+        world.crash(second);
+        assert_ne!(expect_leader(&mut world, 5 * SECOND), resigned, "seed {seed}");
     }
 }
 
@@ -489,9 +523,6 @@ fn quorum_returns_when_voter_crashes_just_before_reconfig_step() {
     for seed in 0..10 {
         for lead_time in (1..26).map(|tenth| tenth * 100 * MS) {
             crash_voter_before_reconfig_step(seed, 4, lead_time);
-            // Without a spare, the partitioned voter is removed first. That step is reverted no
-            // later than the end of the lease.
-            crash_voter_before_reconfig_step(seed, 3, lead_time);
         }
     }
 }

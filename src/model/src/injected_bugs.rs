@@ -56,6 +56,8 @@ bugs! {
     VersionVectorSkipsGap = "version-vector-skips-gap",
     /// A new generation continues the previous generation's log from the last number on disk.
     ReusesLogAfterRestart = "reuses-log-after-restart",
+    /// An operator's write replaces every earlier version, even one that it is not based on.
+    LastWriterWins = "last-writer-wins",
     /// A restarted voter skips recovery and trusts its disk, which may lack its latest promises.
     NoPromiseRecovery = "no-promise-recovery",
     /// A task receives SIGTERM before all nodes have stopped routing to it.

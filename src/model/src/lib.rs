@@ -19,6 +19,7 @@ pub mod image;
 pub mod injected_bugs;
 pub mod invariants;
 pub mod limits;
+pub mod lineage;
 pub mod network;
 pub mod node;
 pub mod object;

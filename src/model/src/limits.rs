@@ -64,8 +64,11 @@ pub fn shrink_if_empty<T>(queue: &mut VecDeque<T>) {
 
 /// A record is rejected if its timestamp is more than this far ahead of the local clock.
 pub const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(60 * 60 * 24);
-/// How long a write waits for a majority of the voters before it is reported as "pending".
-pub const WRITE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a write waits for a responsive majority of the voters to commit it, before it is
+/// reported as "pending". It covers the election of a new leader.
+pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of writes in a record's lineage.
+pub const MAX_LINEAGE: usize = 16;
 /// How long a write waits for the local disk. An fsync can take seconds while the engine is writing
 /// a large image.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,6 +5,7 @@
 //! operators (see ARCHITECTURE.md).
 
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use crate::lineage::{Lineage, WriteId};
 use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use crate::object::{Object, ObjectKind};
 use crate::time::WallTime;
@@ -36,7 +37,7 @@ impl Hlc {
 /// A leader's term, which is also its ballot in the lease protocol.
 ///
 /// It acts as a fencing token: records from a later term replace records from an earlier term.
-/// Records that operators and nodes write have [`Term::ZERO`].
+/// Records that nodes write have [`Term::ZERO`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Term {
     /// Election round.
@@ -46,7 +47,7 @@ pub struct Term {
 }
 
 impl Term {
-    /// The term of records that the leader does not write. It is lower than all other terms.
+    /// The term of records that no leader has written. It is lower than all other terms.
     pub const ZERO: Term = Term { round: 0, node: NodeId::from_u128(0) };
 }
 
@@ -171,6 +172,9 @@ pub struct Record {
     /// which is 0 for early agent versions. The lower 32 bits count the writes of that generation,
     /// from 1 and without gaps.
     pub seq: u64,
+    /// The operators' writes that led to this version. If it is not empty, the record is either a
+    /// proposal or a confirmed version.
+    pub lineage: Lineage,
 }
 
 /// Identifies a log: the sequence of writes that one node made in one generation (one run of its
@@ -203,6 +207,28 @@ impl Record {
     pub fn position(&self) -> (LogId, u32) {
         LogId::from_seq(self.stamp.author, self.seq)
     }
+
+    /// Returns the write that produced this value. It stays the same when the leader confirms it.
+    pub fn write_id(&self) -> WriteId {
+        self.lineage.head().unwrap_or(WriteId { hlc: self.stamp.hlc, author: self.stamp.author })
+    }
+
+    /// Returns the latest time in the record.
+    pub fn latest_timestamp(&self) -> Hlc {
+        self.stamp.hlc.max(self.write_id().hlc)
+    }
+
+    /// Returns true if this is an operator's write that a leader has confirmed. The leader stamps
+    /// it with its term and with a timestamp whose counter is zero.
+    pub fn is_confirmed(&self) -> bool {
+        !self.lineage.is_empty() && self.stamp.term != Term::ZERO && self.stamp.hlc.counter() == 0
+    }
+
+    /// Returns true if this is an operator's write that no leader has confirmed. Its stamp has the
+    /// term and the timestamp of the version that it is based on, with the counter increased by one.
+    pub fn is_proposal(&self) -> bool {
+        !self.lineage.is_empty() && !self.is_confirmed()
+    }
 }
 
 impl Key {
@@ -227,6 +253,13 @@ impl Key {
             (Key::Attachments(_), Value::Attachments(_)) => true,
             _ => false,
         }
+    }
+
+    /// Returns true if operators write this key and the leader orders their writes. A revision
+    /// needs no order, because each has its own key.
+    pub fn is_ordered(&self) -> bool {
+        let is_node_owned = matches!(self, Key::NodeDescription(_) | Key::TaskStatus(_) | Key::Attachments(_));
+        !is_node_owned && !self.is_leader_owned() && !matches!(self, Key::Revision(..))
     }
 
     /// Returns true if only the leader writes this key, under its term.

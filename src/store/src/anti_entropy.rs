@@ -298,19 +298,21 @@ pub fn records_per_message(records: &[Record]) -> usize {
 /// Estimates the encoded size of a record in bytes. Record types that are always small use a
 /// constant.
 fn estimated_size(record: &Record) -> usize {
-    match &record.value {
-        Some(Value::Revision(revision)) => {
-            256 + revision.spec_json.len() + revision.registry_auth.as_ref().map_or(0, String::len)
+    let lineage = 32 * record.lineage.writes().len();
+    lineage
+        + match &record.value {
+            Some(Value::Revision(revision)) => {
+                256 + revision.spec_json.len() + revision.registry_auth.as_ref().map_or(0, String::len)
+            }
+            Some(Value::TaskStatus(status)) => 256 + status.error.len() * (1 + status.past_attempts.len()),
+            // The labels are stored twice: in the spec and in their own field.
+            Some(Value::Object(object)) => 256 + object.data.len() + 2 * object.spec_json.len(),
+            Some(Value::NodeSpec(spec)) => 512 + spec.labels.iter().map(|(k, v)| k.len() + v.len() + 2).sum::<usize>(),
+            Some(value @ (Value::NodeDescription(_) | Value::NodeBlocks(_) | Value::Attachments(_))) => {
+                128 + peer_model::wire::codec::encode(value).len()
+            }
+            Some(Value::Task(task)) => 512 + 20 * task.addresses.len(),
+            Some(_) => 512,
+            None => 128,
         }
-        Some(Value::TaskStatus(status)) => 256 + status.error.len() * (1 + status.past_attempts.len()),
-        // The labels are stored twice: in the spec and in their own field.
-        Some(Value::Object(object)) => 256 + object.data.len() + 2 * object.spec_json.len(),
-        Some(Value::NodeSpec(spec)) => 512 + spec.labels.iter().map(|(k, v)| k.len() + v.len() + 2).sum::<usize>(),
-        Some(value @ (Value::NodeDescription(_) | Value::NodeBlocks(_) | Value::Attachments(_))) => {
-            128 + peer_model::wire::codec::encode(value).len()
-        }
-        Some(Value::Task(task)) => 512 + 20 * task.addresses.len(),
-        Some(_) => 512,
-        None => 128,
-    }
 }

@@ -80,7 +80,8 @@ impl Store {
     /// Returns true if the complete delta was merged, so that this node has everything that `from`
     /// has. Records that `from` itself wrote with a timestamp too far ahead are an exception: they
     /// are rejected, but the result is still true. If such a record has another author, then `from`
-    /// accepted it, which indicates that the local clock is wrong. The result is then false.
+    /// accepted it, which indicates that the local clock is wrong. The result is then false. It is
+    /// also false if such a record is a confirmed write, which may have been acknowledged.
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.detect_disk_rollback(&page.up_to);
         self.peer_progress.record_ack(from, &page.up_to);
@@ -153,10 +154,12 @@ impl Store {
         let contiguous_logs: BTreeSet<LogId> = up_to.keys().filter(|log| has_base(log)).copied().collect();
         let has_whole_base = !self.lacks_base(&base);
         let mut too_far_ahead = BTreeSet::new();
+        let mut lacks_confirmed_write = false;
         for record in &records {
             let (log, number) = record.position();
             if number > self.versions.get(log) && self.check_too_far_ahead(record, now) {
                 too_far_ahead.insert((log, number));
+                lacks_confirmed_write |= record.is_confirmed();
             }
         }
         // The delta is only gap-free if this node has its whole base and accepts all of its
@@ -226,7 +229,10 @@ impl Store {
         if !acked.is_empty() {
             self.send(from, Message::PushAck { versions: acked });
         }
-        has_whole_base && !skipped_records && too_far_ahead.iter().all(|(log, _)| log.author == from)
+        has_whole_base
+            && !skipped_records
+            && !lacks_confirmed_write
+            && too_far_ahead.iter().all(|(log, _)| log.author == from)
     }
 
     /// Returns true if `base` contains a version that this node has never had.

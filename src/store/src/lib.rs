@@ -3,7 +3,8 @@
 //! The store keeps one version of each key and merges versions by their stamp (last writer wins).
 //! It also maintains this node's version vector and defines the disk format. It does not interpret
 //! records, except for three merge rules: which node may write a key, that the removal of a node is
-//! final, and how far ahead a timestamp may be.
+//! final, and how far ahead a timestamp may be. The `ordering` module chooses the stamps of
+//! operators' writes so that an outdated write loses.
 //!
 //! Invariants:
 //!
@@ -22,6 +23,7 @@
 
 mod anti_entropy;
 mod delta;
+mod ordering;
 mod peer_progress;
 mod records;
 mod version_vector;
@@ -34,6 +36,7 @@ use delta::PartialDelta;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
+use peer_model::lineage::{Lineage, WriteId};
 use peer_model::network::Subnet;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Hlc, Key, LogId, Record, RevisionId, Stamp, Term, Value};
@@ -96,6 +99,11 @@ pub struct Store {
     acked_by_all: BTreeMap<(LogId, u32), MonoTime>,
     /// Logs that may have lost their last current record since the last [`Store::commit`].
     possibly_empty_logs: Vec<LogId>,
+    /// The keys whose current version is a proposal.
+    proposals: BTreeSet<Key>,
+    /// Operators' writes that were replaced since the last [`Store::commit`], each by a version
+    /// that is not based on it.
+    replaced: Vec<Arc<Record>>,
     rejected_count: u64,
     /// When clock drift was last reported for each node.
     drift_reported_at: BTreeMap<NodeId, MonoTime>,
@@ -126,6 +134,14 @@ pub enum Output {
         local_number: u32,
         /// Highest record number of that log on the peer.
         peer_number: u32,
+    },
+    /// Operators' writes that this node accepted were replaced by a version that is not based on
+    /// them.
+    WritesLost {
+        /// The replaced version.
+        record: Arc<Record>,
+        /// This node's writes in its lineage that the new version lacks.
+        writes: Vec<WriteId>,
     },
     /// A received record was rejected.
     Rejected {
@@ -184,6 +200,8 @@ impl Store {
             collected_by_peers: BTreeSet::new(),
             acked_by_all: BTreeMap::new(),
             possibly_empty_logs: Vec::new(),
+            proposals: BTreeSet::new(),
+            replaced: Vec::new(),
             rejected_count: 0,
             drift_reported_at: BTreeMap::new(),
             outputs: VecDeque::new(),
@@ -199,10 +217,10 @@ impl Store {
                     {
                         return Err(LoadError::KeyMismatch(key.clone()));
                     }
-                    if record.stamp.hlc > MAX_TIMESTAMP {
+                    if record.latest_timestamp() > MAX_TIMESTAMP {
                         return Err(LoadError::InvalidTimestamp(key.clone()));
                     }
-                    store.clock = store.clock.max(record.stamp.hlc);
+                    store.clock = store.clock.max(record.latest_timestamp());
                     store.insert(allocator(record));
                 }
                 Some((&LOG_PREFIX, log)) => {
@@ -257,7 +275,7 @@ impl Store {
     /// Returns the timestamp of the key's value, which the API reports as Docker's `Version.Index`.
     /// Returns `None` if the key is absent or deleted.
     pub fn index(&self, key: &Key) -> Option<Hlc> {
-        self.records.get(key).filter(|r| r.value.is_some()).map(|r| r.stamp.hlc)
+        self.records.get(key).filter(|r| r.value.is_some()).map(|r| r.write_id().hlc)
     }
 
     /// Returns the number of records, including tombstones.
@@ -284,6 +302,11 @@ impl Store {
     /// Returns how many times a received record was rejected since the store was loaded.
     pub fn rejected_count(&self) -> u64 {
         self.rejected_count
+    }
+
+    /// Returns the highest timestamp that this node has issued or accepted.
+    pub fn clock(&self) -> Hlc {
+        self.clock
     }
 
     /// Returns this node's version vector.
@@ -470,34 +493,54 @@ impl Store {
     }
 
     /// Writes `changes` atomically with this node as the author, and returns their stamps. A `None`
-    /// value writes a tombstone. The records to persist and push are queued as outputs.
+    /// value writes a tombstone. The records to persist and push are queued as outputs. A change of
+    /// a key that already has a lineage becomes a proposal, as with [`Store::propose`].
     ///
     /// Each value must match its key. `term` must be the leader's term for leader-owned keys and
     /// [`Term::ZERO`] for other keys. Debug builds assert both.
     pub fn write(&mut self, changes: Vec<(Key, Option<Value>)>, term: Term, now: Now) -> Vec<Stamp> {
-        let mut records = Vec::with_capacity(changes.len());
-        for (key, value) in changes {
-            debug_assert!(
-                value.as_ref().is_none_or(|v| key.matches_value(v)),
-                "the value does not match the key {key:?}"
-            );
-            debug_assert_eq!(
-                key.is_leader_owned(),
-                term != Term::ZERO,
-                "wrong term for {key:?}: only leader-owned keys have a term"
-            );
-            let stamp = Stamp { term, hlc: self.next_timestamp(now), author: self.me };
-            let seq = self.next_seq();
-            let record = (self.allocator)(Record { key, value, stamp, seq });
-            self.insert_if_newer(&record);
-            records.push(record);
-        }
+        let append = |(key, value): (Key, Option<Value>)| {
+            if ordering::needs_order(&key, value.as_ref()) && self.record(&key).is_some_and(|r| !r.lineage.is_empty()) {
+                self.append_proposal(key, value, now)
+            } else {
+                self.append_plain(key, value, term, now)
+            }
+        };
+        let records: Vec<_> = changes.into_iter().map(append).collect();
         let stamps = records.iter().map(|r| r.stamp).collect();
+        self.commit_own(records);
+        stamps
+    }
+
+    fn append_plain(&mut self, key: Key, value: Option<Value>, term: Term, now: Now) -> Arc<Record> {
+        debug_assert_eq!(
+            key.is_leader_owned(),
+            term != Term::ZERO,
+            "wrong term for {key:?}: only leader-owned keys have a term"
+        );
+        let stamp = Stamp { term, hlc: self.next_timestamp(now), author: self.me };
+        self.append(key, value, stamp, Lineage::default())
+    }
+
+    /// Adds a record to this generation's log. The caller must persist and push it.
+    fn append(&mut self, key: Key, value: Option<Value>, stamp: Stamp, lineage: Lineage) -> Arc<Record> {
+        debug_assert!(value.as_ref().is_none_or(|v| key.matches_value(v)), "the value does not match the key {key:?}");
+        let seq = self.next_seq();
+        let record = (self.allocator)(Record { key, value, stamp, seq, lineage });
+        self.insert_if_newer(&record);
+        record
+    }
+
+    /// Persists and pushes new records of this generation's log.
+    fn commit_own(&mut self, records: Vec<Arc<Record>>) {
         if !records.is_empty() {
             self.commit(&records, BTreeSet::from([self.own_log]));
-            self.outputs.push_back(Output::Push(records.into_iter().map(Arc::unwrap_or_clone).collect()));
+            self.push(records);
         }
-        stamps
+    }
+
+    fn push(&mut self, records: Vec<Arc<Record>>) {
+        self.outputs.push_back(Output::Push(records.into_iter().map(Arc::unwrap_or_clone).collect()));
     }
 
     fn next_seq(&mut self) -> u64 {
@@ -525,7 +568,7 @@ impl Store {
             self.outputs.push_back(Output::Rejected { author: record.stamp.author, reason });
             return false;
         }
-        self.clock = self.clock.max(record.stamp.hlc);
+        self.clock = self.clock.max(record.latest_timestamp());
         self.insert_if_newer(record)
     }
 
@@ -537,7 +580,7 @@ impl Store {
     /// acknowledges this record or any later record of its log.
     fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
         let limit = now.wall.0.saturating_add(limits::MAX_CLOCK_DRIFT.as_millis() as u64);
-        if record.stamp.hlc.wall().0 <= limit || is_injected(Bug::HlcUnbounded) {
+        if record.latest_timestamp().wall().0 <= limit || is_injected(Bug::HlcUnbounded) {
             return false;
         }
         self.rejected_count += 1;
@@ -555,8 +598,13 @@ impl Store {
     /// Stores the record if it is newer than the current version of its key. Returns true if it was
     /// stored.
     fn insert_if_newer(&mut self, record: &Arc<Record>) -> bool {
-        if self.records.get(&record.key).is_some_and(|stored| version_order(stored) >= version_order(record)) {
-            return false;
+        if let Some(stored) = self.records.get(&record.key) {
+            if version_order(stored) >= version_order(record) {
+                return false;
+            }
+            if !stored.lineage.is_empty() && !record.lineage.extends(&stored.lineage) {
+                self.replaced.push(stored.clone());
+            }
         }
         self.outputs.push_back(Output::Changed(record.key.clone()));
         self.insert(record.clone());
@@ -566,6 +614,12 @@ impl Store {
     fn insert(&mut self, record: Arc<Record>) {
         if let Some(old) = self.records.insert(record.clone()) {
             self.remove_from_log_index(&old);
+            if old.is_proposal() {
+                self.proposals.remove(&old.key);
+            }
+        }
+        if record.is_proposal() {
+            self.proposals.insert(record.key.clone());
         }
         self.by_log.insert(record.position(), record);
     }
@@ -581,7 +635,11 @@ impl Store {
     /// Queues one disk write. It contains those of `records` that are still current, and the
     /// version vector entries of `changed_logs` and of the logs that lost records.
     fn commit(&mut self, records: &[Arc<Record>], mut changed_logs: BTreeSet<LogId>) {
-        let current = records.iter().filter(|r| self.records.get(&r.key).is_some_and(|stored| Arc::ptr_eq(stored, r)));
+        // A replaced proposal is written again in the same disk write, so a crash cannot lose it.
+        let rewritten = self.resolve_replaced();
+        changed_logs.extend(rewritten.first().map(|record| record.position().0));
+        let is_current = |r: &&Arc<Record>| self.records.get(&r.key).is_some_and(|stored| Arc::ptr_eq(stored, r));
+        let current = records.iter().chain(&rewritten).filter(is_current);
         let mut writes: Vec<_> = current.map(|r| (disk_record_key(&r.key), Some(codec::encode(r.as_ref())))).collect();
         changed_logs.extend(self.possibly_empty_logs.drain(..));
         for log in &changed_logs {
@@ -606,19 +664,24 @@ impl Store {
             writes.sort_unstable();
             self.outputs.push_back(Output::Persist(writes));
         }
+        if !rewritten.is_empty() {
+            self.push(rewritten);
+        }
     }
 
     /// Deletes the tombstones that are no longer needed, and returns their number.
     ///
     /// A tombstone must be older than `retention`. In addition, every member must have had it for
     /// `MAX_MESSAGE_DELAY`, or another node must have collected it. Then no member can bring back
-    /// the deleted value, and no message with that value is still in flight.
+    /// the deleted value, and no message with that value is still in flight. A tombstone with a
+    /// lineage is kept permanently.
     ///
     /// `members` must contain all nodes that have not been removed, including nodes that are down.
     pub fn collect_tombstones(&mut self, members: &[NodeId], retention: Duration, now: Now) -> usize {
         let horizon = WallTime(now.wall.0.saturating_sub(retention.as_millis() as u64));
         let is_expired = |r: &&Record| r.stamp.hlc.wall() < horizon || is_injected(Bug::TombstoneCollectedEarly);
-        let expired: Vec<&Record> = self.records.tombstones().filter(is_expired).collect();
+        let expired: Vec<&Record> =
+            self.records.tombstones().filter(|r| r.lineage.is_empty()).filter(is_expired).collect();
         let on_all_members =
             |(log, number): &(LogId, u32)| members.iter().all(|node| self.peer_has(*node, *log, *number));
         let since = |position| (position, self.acked_by_all.get(&position).copied().unwrap_or(now.mono));
@@ -666,6 +729,12 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
     let author = record.stamp.author;
     if record.value.as_ref().is_some_and(|v| !record.key.matches_value(v)) {
         return Some("its value does not match its key");
+    }
+    if !record.lineage.is_empty() {
+        let is_valid = ordering::needs_order(&record.key, record.value.as_ref())
+            && record.lineage.writes().len() <= limits::MAX_LINEAGE
+            && (record.is_proposal() || record.stamp.term.node == author);
+        return (!is_valid).then_some("it is neither a valid proposal nor confirmed by the leader of its term");
     }
     if record.key.is_leader_owned() == (record.stamp.term == Term::ZERO) {
         return Some("leader-owned records must have a term, and other records must not");

@@ -182,7 +182,7 @@ mod tests {
             for (id, kind, write) in steps {
                 let key = &keys(id)[kind];
                 if let Some(value) = write {
-                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::TaskHistoryLimit), stamp, seq: 1 });
+                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::TaskHistoryLimit), stamp, seq: 1, lineage: Default::default() });
                     prop_assert_eq!(records.insert(record.clone()), reference.insert(key.clone(), record));
                 } else {
                     prop_assert_eq!(records.remove(key), reference.remove(key));

@@ -1,5 +1,6 @@
 //! Test harness for the store, and tests of replication, restarts and the disk format.
 mod deltas;
+mod ordering;
 mod rejected;
 mod tombstones;
 
@@ -24,6 +25,7 @@ struct TestCluster {
     stores: BTreeMap<NodeId, Store>,
     disks: BTreeMap<NodeId, BTreeMap<Vec<u8>, Vec<u8>>>,
     in_flight: Vec<(NodeId, NodeId, Message)>,
+    lost_writes: Vec<WriteId>,
     now: u64,
     generations: u64,
 }
@@ -36,6 +38,7 @@ impl TestCluster {
             stores,
             disks: ids.map(|id| (id, BTreeMap::new())).collect(),
             in_flight: Vec::new(),
+            lost_writes: Vec::new(),
             now: 0,
             generations: 1,
         }
@@ -66,6 +69,7 @@ impl TestCluster {
                     self.in_flight
                         .extend(others.iter().map(|to| (id, *to, Message::Push { records: records.clone() })));
                 }
+                Output::WritesLost { writes, .. } => self.lost_writes.extend(writes),
                 Output::Changed(_) | Output::DiskRollback { .. } | Output::Rejected { .. } => {}
             }
         }
@@ -250,7 +254,7 @@ fn node_spec_record(author: u128, number: u32, now: Now) -> Record {
     let spec = NodeSpec { labels: BTreeMap::from([(number.to_string(), String::new())]), ..NodeSpec::new(author) };
     let stamp = Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, number as u16), author };
     let seq = LogId { author, generation: 1 }.seq(number);
-    Record { key: Key::NodeSpec(author), value: Some(Value::NodeSpec(spec)), stamp, seq }
+    Record { key: Key::NodeSpec(author), value: Some(Value::NodeSpec(spec)), stamp, seq, lineage: Default::default() }
 }
 
 /// Returns two stores that both have one record from each of 1,000 authors.
@@ -293,7 +297,7 @@ fn versions_with_equal_stamps_resolve_identically_on_all_nodes() {
 fn load_rejects_impossible_timestamp() {
     let stamp = |hlc| Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: node(2) };
     let load = |hlc| {
-        let record = Record { key: Key::Cluster, value: None, stamp: stamp(hlc), seq: 1 };
+        let record = Record { key: Key::Cluster, value: None, stamp: stamp(hlc), seq: 1, lineage: Default::default() };
         let disk = BTreeMap::from([(disk_record_key(&record.key), codec::encode(&record))]);
         Store::load(node(1), 1, Arc::new, &disk)
     };

@@ -35,6 +35,7 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
         value: Some(Value::NodeSpec(NodeSpec::new(id))),
         stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(wall(), 0), author: id },
         seq: LogId { author: id, generation: 1 }.seq(1),
+        lineage: Default::default(),
     };
     let bytes = codec::encode(&Message::Push { records: vec![record] });
     removed_node.net.send(node1.id(), node1.agent.addr, bytes, false);

@@ -43,8 +43,7 @@ pub fn quorum(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
     let (lab, survivor) = (harness.lab, 1 + rng.index(3));
     harness.wait_voters(survivor, 3)?;
     let powered_off: Vec<usize> = (1..=3).filter(|node| *node != survivor).collect();
-    // Take both links down first. If one node failed later, the two remaining nodes could shrink
-    // the voter set until the survivor alone is a quorum.
+    // Take both links down first. The nodes then fail at the same time.
     powered_off.iter().try_for_each(|node| lab.set_link(*node, false))?;
     powered_off.iter().try_for_each(|node| lab.power_off(*node))?;
     powered_off.iter().for_each(|node| harness.injector.mark_unavailable(*node));

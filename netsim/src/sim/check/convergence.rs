@@ -5,14 +5,15 @@
 //! - S1: all nodes have the same records.
 //! - P7: after that, no record or container changes.
 //! - S3: no acknowledged write is lost.
+//! - S7: the final records agree with the responses that operators received.
 //!
 //! The conditions for services, drains and routes are in `desired_state`. Those for the cluster
 //! network are in `addresses` and `network`.
 
+use super::Checkers;
 use super::addresses::unsettled_address;
 use super::desired_state::{failing_rollout_allowance_us, stale_route, unconverged_service, unfinished_drain};
 use super::network::stale_table;
-use super::records::RecordChecker;
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::engine::ImageBehavior;
@@ -67,7 +68,7 @@ impl ConvergenceChecker {
     }
 
     /// Checks all conditions. Must be called once per second after the fault phase.
-    pub fn check(&mut self, ctx: &mut Context, nodes: &Nodes, records: &RecordChecker) {
+    pub fn check(&mut self, ctx: &mut Context, nodes: &Nodes, check: &Checkers) {
         let since_faults_ended = ctx.now.saturating_sub(self.faults_end_at);
         let now = ctx.now;
         self.sample_version_vectors(nodes, now);
@@ -88,14 +89,14 @@ impl ConvergenceChecker {
             None => {
                 self.converged_versions = store_versions(nodes);
                 self.converged_tables = table_versions(nodes);
-                self.check_quiescence(ctx, nodes, records);
+                self.check_quiescence(ctx, nodes, check);
             }
         }
     }
 
     /// Checks that the converged cluster stays unchanged (P7), and ends the run once it has for
     /// long enough.
-    fn check_quiescence(&mut self, ctx: &mut Context, nodes: &Nodes, records: &RecordChecker) {
+    fn check_quiescence(&mut self, ctx: &mut Context, nodes: &Nodes, check: &Checkers) {
         let counters: Vec<(u64, u64)> = nodes
             .iter()
             .map(|n| (n.core.as_ref().map_or(0, |c| c.inspect().store().own_seq()), n.engine.operations))
@@ -112,8 +113,11 @@ impl ConvergenceChecker {
         }
         if ctx.now - self.last_activity_at.max(converged_at) >= QUIET_PERIOD_US {
             self.converged_at = Some(converged_at);
-            if let Some(lost) = records.find_lost_write(nodes) {
+            if let Some(lost) = check.records.find_lost_write(nodes) {
                 ctx.report_violation("S3", || lost);
+            }
+            if let Some(lost) = check.history.find_lost_update(nodes) {
+                ctx.report_violation("S7", || lost);
             }
         }
     }

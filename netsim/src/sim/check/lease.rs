@@ -3,6 +3,7 @@
 //! - L1 to L3: see [`crate::invariants::lease`].
 //! - L4: a voter sends a promise only after it is on disk.
 //! - L5 (safety part): the leader does not lose the lease during a fault-free period.
+//! - L7: three voters become fewer only if an operator removed one of them from the cluster.
 
 use crate::invariants::lease::{GrantHistory, LeaderHistory};
 use crate::sim::context::Context;
@@ -105,5 +106,13 @@ pub fn check_lease_lost(ctx: &mut Context, nodes: &Nodes, n: usize) {
         node.restart_at.is_some() || node.gone || node.core.as_ref().is_none_or(|c| c.inspect().is_removed(node.id));
     if ctx.is_fault_free() && !is_stopping {
         ctx.report_violation("L5", || format!("n{n} lost the lease during a fault-free period"));
+    }
+}
+
+/// Checks L7 when node `n` reports that the voters changed from `old` to `new`.
+pub fn check_voter_count(ctx: &mut Context, nodes: &Nodes, n: usize, old: &[NodeId], new: &[NodeId]) {
+    let Some(core) = nodes[n].core.as_ref() else { return };
+    if old.len() >= 3 && new.len() < 3 && !old.iter().any(|voter| core.inspect().is_removed(*voter)) {
+        ctx.report_violation("L7", || format!("n{n} reduced {} voters to {} without a removal", old.len(), new.len()));
     }
 }

@@ -11,6 +11,7 @@ pub mod convergence;
 mod desired_state;
 mod disk;
 mod expected_table;
+pub mod history;
 pub mod lease;
 mod limits;
 mod membership;
@@ -25,6 +26,7 @@ use super::disk::Writes;
 use super::node::{Node, Nodes};
 use addresses::AddressChecker;
 use disk::DiskModel;
+use history::HistoryChecker;
 use lease::LeaseChecker;
 use limits::IdChecker;
 use membership::MembershipChecker;
@@ -57,6 +59,8 @@ pub struct Checkers {
     pub membership: MembershipChecker,
     /// Checks the stores.
     pub records: RecordChecker,
+    /// Checks the responses to operators.
+    pub history: HistoryChecker,
     /// Checks the disruption budgets.
     pub budgets: BudgetChecker,
     /// Checks that no id is used twice.
@@ -81,6 +85,7 @@ impl Checkers {
             lease: LeaseChecker::new(nodes),
             membership: MembershipChecker::new(nodes),
             records: RecordChecker::new(nodes, tombstone_retention),
+            history: HistoryChecker::default(),
             budgets: BudgetChecker::default(),
             ids: IdChecker::new(nodes),
             addresses: AddressChecker::default(),
@@ -164,6 +169,9 @@ impl Checkers {
         self.lease.check_after_event(ctx, nodes, n);
         let Some(core) = nodes[n].core.as_ref() else { return };
         self.membership.record_generation(n, core);
+        if self.lease.term(n).is_some() {
+            self.records.record_leader_voters(ctx.now, core.inspect().voter_set());
+        }
         let changes = core.change_count();
         if changes != self.progress[n].changes {
             self.progress[n].changes = changes;
@@ -189,6 +197,7 @@ impl Checkers {
         let new_records: Vec<&Record> = core.inspect().store().written_since(checked_seq).collect();
         for record in &new_records {
             self.records.record_write(ctx, nodes, record);
+            self.history.record_write(record);
             ctx.log_verbose(Some(n), || describe_write(nodes, record));
             if let Some(Value::Task(task)) = &record.value {
                 self.budgets.record_cancelled_replacement(nodes, n, task);

@@ -12,12 +12,14 @@ use crate::invariants::Violation;
 use crate::invariants::records::{VersionHistory, check_status_progress, check_timestamp_bound, covers, version};
 use crate::sim::context::Context;
 use crate::sim::node::Nodes;
+use crate::sim::requests::PendingRequest;
 use peer_core::inspect::PersistedState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::record::{Hlc, Key, Record, Stamp, Value};
 use peer_model::task::TaskStatus;
 use peer_model::time::WallTime;
+use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::VersionVector;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,8 +77,10 @@ pub struct RecordChecker {
     task_statuses: BTreeMap<TaskId, TaskStatus>,
     /// Writes that were acknowledged to an operator as committed.
     committed_writes: Vec<(Key, Hlc)>,
-    /// Writes that were accepted as pending, each with the accepting node.
-    pending_writes: Vec<(NodeId, (Key, Hlc))>,
+    /// Removals of nodes that were accepted as pending, each with the accepting node.
+    pending_removals: Vec<(NodeId, (Key, Hlc))>,
+    /// The voter sets that leaders have used, each with the last time at which one did.
+    leader_voters: Vec<(VoterSet, u64)>,
 }
 
 impl RecordChecker {
@@ -93,7 +97,8 @@ impl RecordChecker {
             tombstones: Tombstones::default(),
             task_statuses: BTreeMap::new(),
             committed_writes: Vec::new(),
-            pending_writes: Vec::new(),
+            pending_removals: Vec::new(),
+            leader_voters: Vec::new(),
         }
     }
 
@@ -279,57 +284,65 @@ impl RecordChecker {
         }
     }
 
-    /// Checks S3 for a write that node `n` acknowledged: a majority of the voters must have it on
-    /// disk.
-    pub fn check_committed_write(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, key: Key, index: Hlc) {
-        let Some(core) = nodes[n].core.as_ref() else { return };
-        let voter_set = core.inspect().voter_set();
-        let has_write = |voter: &NodeId| {
-            let Some(o) = nodes.index_of(*voter) else { return true };
-            let stored = nodes[o].disk.image().record(&key);
-            nodes[o].was_restored || covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), index)
-        };
-        let voters_with_write: Vec<_> = voter_set.voters.iter().copied().filter(has_write).collect();
-        // A sole voter commits writes on its own. If its clock was days ahead, the other nodes
-        // reject those writes and the machine is replaced, so the writes are lost.
-        let is_rejected = |voter: &NodeId| nodes.index_of(*voter).is_none_or(|o| nodes[o].writes_rejected);
-        let is_lost = voter_set.voters.iter().all(is_rejected);
-        if !voter_set.is_majority(&voters_with_write) {
-            let (stored_count, voter_count) = (voters_with_write.len(), voter_set.voters.len());
-            ctx.report_violation("S3", || {
-                format!("n{n} acknowledged {key:?}, but only {stored_count} of {voter_count} voters have it on disk")
-            });
-        }
-        if !is_lost {
-            self.committed_writes.push((key, index));
+    /// Records the voter set of a node that holds the lease at the true time `now`.
+    pub fn record_leader_voters(&mut self, now: u64, voter_set: &VoterSet) {
+        match self.leader_voters.last_mut().filter(|(last, _)| last.id == voter_set.id) {
+            Some((_, used_at)) => *used_at = now,
+            None => self.leader_voters.push((voter_set.clone(), now)),
         }
     }
 
-    /// Checks S3 for a write accepted without a quorum. It must be on the accepting node's disk,
-    /// from where it replicates later.
-    pub fn check_pending_write(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, key: Key, index: Hlc) {
+    /// Checks S3 for a write that was acknowledged: a majority of the voters must have it on disk.
+    /// The voter set may have changed while the request was waiting.
+    ///
+    /// Returns false if the write is exempt from all later checks.
+    pub fn check_committed_write(
+        &mut self,
+        ctx: &mut Context,
+        nodes: &Nodes,
+        request: &PendingRequest,
+        index: Hlc,
+    ) -> bool {
+        let (n, key) = (request.node, &request.key);
+        let Some(core) = nodes[n].core.as_ref() else { return false };
+        let used = self.leader_voters.iter().filter(|(_, used_at)| *used_at >= request.sent_at).map(|(set, _)| set);
+        let voter_sets: Vec<&VoterSet> = used.chain([core.inspect().voter_set()]).collect();
+        let has_write = |voter: &&NodeId| {
+            let Some(o) = nodes.index_of(**voter) else { return true };
+            let stored = nodes[o].disk.image().record(key);
+            nodes[o].was_restored || covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), index)
+        };
+        if !voter_sets.iter().any(|set| set.is_majority(set.voters.iter().filter(has_write))) {
+            ctx.report_violation("S3", || {
+                format!("n{n} acknowledged {key:?}, but no majority of the voters has it on disk")
+            });
+        }
+        // A sole voter commits writes on its own. If its clock was days ahead, the other nodes
+        // reject those writes and the machine is replaced, so the writes are lost.
+        let is_rejected = |voter: &NodeId| nodes.index_of(*voter).is_none_or(|o| nodes[o].writes_rejected);
+        let is_lost = core.inspect().voter_set().voters.iter().all(is_rejected);
+        if !is_lost {
+            self.committed_writes.push((key.clone(), index));
+        }
+        !is_lost
+    }
+
+    /// Checks S3 for the removal of a node that node `n` accepted without a quorum. It must be on
+    /// that node's disk, from where it replicates later.
+    pub fn check_pending_removal(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, key: Key, index: Hlc) {
         let stored = nodes[n].disk.image().record(&key);
         if !covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), index) {
             ctx.report_violation("S3", || format!("n{n} accepted {key:?} as pending, but it is not on its disk"));
         }
-        self.pending_writes.push((nodes[n].id, (key, index)));
-    }
-
-    /// Returns the pending writes that must survive: the accepting node is running, has its
-    /// original disk, and its writes are not rejected.
-    fn surviving_pending_writes<'a>(&'a self, nodes: &'a Nodes) -> impl Iterator<Item = &'a (Key, Hlc)> {
-        let is_intact = |id: &NodeId| {
-            let node = nodes.index_of(*id).map(|n| &nodes[n]).filter(|node| node.id == *id);
-            node.is_some_and(|node| node.core.is_some() && !node.gone && !node.was_restored && !node.writes_rejected)
-        };
-        self.pending_writes.iter().filter(move |(id, _)| is_intact(id)).map(|(_, write)| write)
+        self.pending_removals.push((nodes[n].id, (key, index)));
     }
 
     /// Describes an acknowledged write for which a running node has neither that version nor a
     /// later one.
     pub fn find_lost_write(&self, nodes: &Nodes) -> Option<String> {
         for (n, core) in nodes.running_cores() {
-            for (key, index) in self.committed_writes.iter().chain(self.surviving_pending_writes(nodes)) {
+            let pending = self.pending_removals.iter().filter(|(id, _)| nodes.is_intact(*id)).map(|(_, write)| write);
+            for (key, index) in self.committed_writes.iter().chain(pending) {
                 let stored = core.inspect().store().record(key);
                 let removed = self.tombstones.last(key, nodes[n].id);
                 let gone = stored.is_none() && removed.is_some_and(|t| t.hlc >= *index);

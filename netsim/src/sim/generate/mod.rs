@@ -108,6 +108,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     omit_some_update_configs(&mut plan);
     add_at_most_once_service(&mut plan);
     networks::add_networks(&mut plan);
+    add_racing_operators(&mut plan);
     let mut rng = Rng::for_purpose(seed, "faults");
     let enabled: Vec<bool> = match profile {
         Profile::Calm => vec![false; FAULT_KINDS],
@@ -284,6 +285,32 @@ fn add_at_most_once_service(plan: &mut Plan) {
         add(at_ms, rng.index(nodes), op);
         at_ms += rng.between(8_000, 60_000);
     }
+}
+
+/// Gives some operations a rival, which changes the same object through another node at the same
+/// time or slightly later. Uses its own random stream, so the rest of the plan does not change.
+fn add_racing_operators(plan: &mut Plan) {
+    let mut rng = Rng::for_purpose(plan.seed, &format!("races of {}", plan.profile));
+    let mut rivals = Vec::new();
+    for planned in &plan.ops {
+        let op = match &planned.op {
+            Op::Update { service, .. } | Op::Rollback { service } => {
+                Op::Update { service: service.clone(), change: Change::Force }
+            }
+            Op::Create { .. }
+            | Op::RemoveService { .. }
+            | Op::Availability { .. }
+            | Op::CreateNetwork { .. }
+            | Op::RemoveNetwork { .. } => planned.op.clone(),
+            _ => continue,
+        };
+        if rng.permille(200) {
+            let node = (planned.node + 1 + rng.index(plan.nodes.max(2) - 1)) % plan.nodes;
+            let at_ms = planned.at_ms + rng.pick(&[0, 0, 2, 10]).unwrap_or(&0);
+            rivals.push(PlannedOp { at_ms, node, retry_after_ms: None, op });
+        }
+    }
+    plan.ops.extend(rivals);
 }
 
 fn add_operations(plan: &mut Plan, rng: &mut Rng) {

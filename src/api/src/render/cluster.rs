@@ -100,6 +100,7 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
     if let Some(reason) = &snapshot.cluster.disk_error {
         warnings.push(format!("this node cannot write to its disk: {reason}"));
     }
+    warnings.extend(snapshot.cluster.conflicts.iter().cloned());
     let network = network_status(snapshot);
     if let Some(reason) = &network.failure {
         warnings.push(format!(

@@ -251,6 +251,7 @@ pub fn snapshot() -> Snapshot {
         task_history: peer_model::limits::DEFAULT_TASK_HISTORY,
         records: 17,
         disk_error: None,
+        conflicts: Vec::new(),
         rejected_records: 0,
         local_tasks: vec![tasks[0].task.id],
     };

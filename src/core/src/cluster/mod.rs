@@ -3,11 +3,13 @@
 //! Almost every component reads this state. A function that only reads takes `&ClusterState`. A
 //! function that writes takes the parts that it needs, or documents which parts it writes.
 
+mod conflicts;
 mod members;
 mod records;
 pub mod references;
 mod specs;
 
+pub use conflicts::Conflicts;
 pub use members::Members;
 pub use records::StoreExt;
 pub use specs::SpecCache;
@@ -37,6 +39,8 @@ pub struct ClusterState {
     pub members: Members,
     /// This node's part in the election of a leader.
     pub lease: Lease,
+    /// The pending writes of this node that lost to another write.
+    pub conflicts: Conflicts,
 }
 
 impl ClusterState {

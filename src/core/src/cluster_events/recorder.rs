@@ -140,7 +140,7 @@ impl EventRecorder {
         };
         let (first, later): (Vec<Key>, Vec<Key>) = changed_keys.into_iter().partition(is_reported_first);
         for key in first.into_iter().chain(later) {
-            let is_new = cluster.store.record(&key).is_none_or(|record| record.stamp.hlc > self.started_at);
+            let is_new = cluster.store.record(&key).is_none_or(|record| record.latest_timestamp() > self.started_at);
             let events = match key {
                 Key::NodeDescription(id) | Key::NodeSpec(id) => self.node_events(cluster, id),
                 Key::Service(id) | Key::Revision(id, _) => self.service_events(cluster, id),

@@ -10,8 +10,8 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long the revisions of a removed service are kept. A concurrent update on another node may
-/// override the removal and refer to one of these revisions.
+/// How long the revisions of a removed service are kept. If the removal is not committed, a
+/// concurrent update on another node may override it and refer to one of these revisions.
 const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
 
 /// Appends the deletions of unreferenced records to a plan's writes: rollouts and revisions of

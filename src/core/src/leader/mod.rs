@@ -1,9 +1,11 @@
-//! The leader's work: catching up, planning, and granting run permits.
+//! The leader's work: catching up, committing writes, planning, and granting run permits.
 //!
 //! A new leader first reads all records from a majority of the voters. It then plans and writes
 //! decisions under its term, and only while it holds the lease (R5).
 
 mod addresses;
+mod clock_check;
+mod commits;
 mod garbage;
 mod permits;
 mod planner;
@@ -12,13 +14,15 @@ mod voter_sync;
 use crate::cluster::{ClusterState, Members};
 use crate::io::Notice;
 use crate::outbox::Outbox;
+use clock_check::ClockCheck;
+use commits::Commits;
 use peer_lease::Lease;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
-use peer_model::record::{Key, Term, Value};
+use peer_model::record::{Key, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
-use peer_model::time::{MonoTime, Now, earlier_deadline};
+use peer_model::time::{MonoTime, Now, WallTime, earlier_deadline};
 use peer_model::wire::message::{Message, PermitRequest};
 use peer_network::allocator::Allocator;
 use peer_orchestrator::SoftState;
@@ -40,6 +44,8 @@ pub struct Leader {
 struct LeaderState {
     term: Term,
     voter_sync: VoterSync,
+    clock_check: ClockCheck,
+    commits: Commits,
     planner: Planner,
     permit_issuer: PermitIssuer,
 }
@@ -49,8 +55,8 @@ struct LeaderState {
 pub struct Step {
     /// True if the step produced any output.
     pub progressed: bool,
-    /// Responses to permit requests. A recipient may be this node.
-    pub grants: Vec<(NodeId, Message)>,
+    /// Responses to commit requests and permit requests. A recipient may be this node.
+    pub responses: Vec<(NodeId, Message)>,
 }
 
 impl Leader {
@@ -77,6 +83,8 @@ impl Leader {
         self.state = Some(Box::new(LeaderState {
             term,
             voter_sync: VoterSync::new(rng.random_range(1..u64::MAX), now.mono),
+            clock_check: ClockCheck::new(store, now.mono),
+            commits: Commits::default(),
             planner: Planner::new(term, SoftState::new(now.mono, down), Allocator::new(rng.random())),
             permit_issuer: PermitIssuer::new(rng.random_range(1..u64::MAX)),
         }));
@@ -112,7 +120,14 @@ impl Leader {
         // If the lease is not valid at this instant, make no decisions. A later `Output::Lost` from
         // the lease stops the leader.
         let Some(state) = self.valid_state(&cluster.lease, now.mono) else { return Step::default() };
-        let LeaderState { voter_sync, planner, permit_issuer, .. } = state;
+        let LeaderState { term, voter_sync, clock_check, commits, planner, permit_issuer, .. } = state;
+        if clock_check.is_clock_wrong(cluster, outbox, now.mono) {
+            outbox.warn(
+                "giving up the lease: this node's clock or timestamps differ from those of the other voters by more than a day: correct the clock",
+            );
+            cluster.lease.resign(now.mono);
+            return Step { progressed: true, responses: Vec::new() };
+        }
         if !voter_sync.is_caught_up() {
             let me = cluster.me();
             if !voter_sync.catch_up(me, cluster.lease.voter_set(), &mut cluster.store, now.mono) {
@@ -120,10 +135,26 @@ impl Leader {
             }
             planner.schedule_first_plan(now.mono);
         }
+        let mut responses = Vec::new();
+        let confirmed = commits.step(*term, cluster, &mut responses, now);
         let voter_change_unblocked = voter_sync.check_baseline(&cluster.store, &mut cluster.lease, now.mono);
         let wrote = planner.is_due(now.mono) && planner.plan(cluster, rng, outbox, now).write(&mut cluster.store, now);
-        let grants = permit_issuer.respond(&mut planner.soft_state, cluster, now);
-        Step { progressed: wrote || voter_change_unblocked || !grants.is_empty(), grants }
+        responses.extend(permit_issuer.respond(&mut planner.soft_state, cluster, now));
+        Step { progressed: confirmed || wrote || voter_change_unblocked || !responses.is_empty(), responses }
+    }
+
+    /// Records a commit request for a later step, even while the leader is still catching up.
+    pub fn handle_commit_request(&mut self, from: NodeId, key: Key, after: Stamp, now: MonoTime) {
+        if let Some(state) = &mut self.state {
+            state.commits.handle_request(from, key, after, now);
+        }
+    }
+
+    /// Records the time on another node's clock.
+    pub fn handle_clock_response(&mut self, from: NodeId, wall: WallTime, cluster: &ClusterState, now: Now) {
+        if let Some(state) = &mut self.state {
+            state.clock_check.handle_response(from, wall, cluster, now);
+        }
     }
 
     fn valid_state(&mut self, lease: &Lease, now: MonoTime) -> Option<&mut LeaderState> {

@@ -126,7 +126,7 @@ impl<'a> Query<'a> {
         let previous = service.previous.and_then(|p| self.cluster.store.revision(service.id, p));
         let pending = self.pending_note(record);
         Some(ServiceView {
-            index: record.stamp.hlc,
+            index: record.write_id().hlc,
             effective,
             spec_json: revision.spec_json.clone(),
             previous_json: previous.map(|r| r.spec_json.clone()),
@@ -148,12 +148,12 @@ impl<'a> Query<'a> {
         })
     }
 
-    /// Returns the "pending" note for a record, unless a majority of the voters is known to have
-    /// it. Returns `None` for writes from before this agent started, because their acknowledgements
-    /// are unknown.
+    /// Returns the "pending" note for a record, unless it is confirmed and a majority of the voters
+    /// is known to have it. Returns `None` for confirmed writes from before this agent started,
+    /// because their acknowledgements are unknown.
     fn pending_note(&self, record: &Record) -> Option<PendingNote> {
         let (author, seq) = (record.stamp.author, record.seq);
-        if record.stamp.hlc.wall() < self.changes.started() {
+        if !record.is_proposal() && record.stamp.hlc.wall() < self.changes.started() {
             return None;
         }
         let has_record = |node: &NodeId| *node == author || self.cluster.store.peer_has_writes(*node, author, seq);
@@ -162,7 +162,7 @@ impl<'a> Query<'a> {
         // Acknowledgements of another node's write may simply not have arrived here yet. Report
         // such a write only if there is no quorum.
         let is_reportable = author == self.cluster.me() || !self.cluster.has_quorum();
-        if voter_set.is_majority(&stored_on) || !is_reportable {
+        if (voter_set.is_majority(&stored_on) && !record.is_proposal()) || !is_reportable {
             return None;
         }
         let all = self.cluster.members.liveness();
@@ -457,6 +457,7 @@ impl<'a> Query<'a> {
             task_history: self.cluster.store.task_history(),
             records: self.cluster.store.len(),
             disk_error: self.outbox.disk_error().map(str::to_owned),
+            conflicts: self.cluster.conflicts.messages(self.now.mono),
             rejected_records: self.cluster.store.rejected_count(),
             local_tasks: self.cluster.store.tasks_on(self.cluster.me()).map(|t| t.id).collect(),
         }

@@ -220,6 +220,8 @@ pub struct ClusterView {
     pub records: usize,
     /// The error message while disk writes are failing.
     pub disk_error: Option<String>,
+    /// A message for each recent pending write of this node that lost to another write.
+    pub conflicts: Vec<String>,
     /// The number of received records that the store has rejected.
     pub rejected_records: u64,
     /// The tasks assigned to the local node.

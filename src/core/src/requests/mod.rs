@@ -1,14 +1,15 @@
 //! Handling of operator requests.
 //!
 //! A request is fully validated before anything is written, and its records are written atomically.
-//! The reply is sent once a majority of the voters has the write on disk. If that does not happen
-//! soon, the reply carries a "pending" warning.
+//! The reply is sent once the leader has ordered the write and a majority of the voters has it on
+//! disk. If that does not happen soon, the reply carries a "pending" warning.
 
 mod networks;
 mod nodes;
 mod objects;
 mod pending;
 mod ports;
+mod proposal;
 mod quorum_probe;
 mod services;
 mod write;
@@ -89,5 +90,8 @@ pub fn validate(
         Request::Stop => ValidatedWrite::action(cluster.me(), Key::NodeDescription(cluster.me()), Action::Stop),
     };
     write.check_size()?;
+    if !write.changes.iter().all(|(key, _)| cluster.store.can_propose(key)) {
+        return Err(RequestError::OutOfSequence);
+    }
     Ok(write)
 }

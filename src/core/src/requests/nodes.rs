@@ -48,7 +48,8 @@ pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<Validat
 ///
 /// A removed node never votes again, so removing a voter without such a majority could leave the
 /// cluster permanently without a leader. This also applies to a voter that is down, because it may
-/// come back while the other failed voters do not.
+/// come back while the other failed voters do not. Of three voters with one down, only that one can
+/// be removed. The leader does not drop it by itself (R8).
 ///
 /// With two voters, neither can be removed: the leader is about to shrink the voter set to one
 /// voter and could stall during that change. A sole voter can be removed, because another node

@@ -1,9 +1,10 @@
 //! The write that carries out a request, before and after it is applied to the store.
 
+use super::proposal::{Proposal, resource_of};
 use crate::io::{RequestError, RequestId, Warning, WriteReceipt};
 use peer_model::ids::NodeId;
 use peer_model::limits;
-use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::record::{Hlc, Key, Value};
 use peer_model::time::Now;
 use peer_model::wire::codec;
 use peer_store::Store;
@@ -42,21 +43,10 @@ pub struct AppliedWrite {
     pub receipt: WriteReceipt,
     /// The key of the affected object.
     pub key: Key,
-    /// How the write affects that key, if at all.
-    pub kind: Option<WriteKind>,
-    /// The new current revision, if the write changes a service.
-    pub revision: Option<RevisionId>,
-}
-
-/// The effect of a write on an object.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum WriteKind {
-    /// The object did not exist before.
-    Create,
-    /// The object has a new version.
-    Update,
-    /// The object no longer exists.
-    Remove,
+    /// The changes that the leader has not decided yet.
+    pub proposals: Vec<Proposal>,
+    /// False if the request only starts an operation on this node.
+    pub has_records: bool,
 }
 
 impl ValidatedWrite {
@@ -94,18 +84,13 @@ impl ValidatedWrite {
     /// Writes the records to the store.
     pub fn apply(self, request: RequestId, store: &mut Store, now: Now) -> AppliedWrite {
         let Self { object, key, changes, warnings, .. } = self;
-        let kind = changes.iter().find(|(changed, _)| *changed == key).map(|(_, value)| match value {
-            None => WriteKind::Remove,
-            Some(_) if store.get(&key).is_some() => WriteKind::Update,
-            Some(_) => WriteKind::Create,
-        });
-        let revision = changes.iter().find_map(|(_, value)| match value {
-            Some(Value::Service(service)) => Some(service.current),
-            _ => None,
-        });
-        store.write(changes, Term::ZERO, now);
-
-        let index = store.record(&key).map_or(Hlc(0), |r| r.stamp.hlc);
-        AppliedWrite { request, receipt: WriteReceipt { id: object, index, warnings }, key, kind, revision }
+        let has_records = !changes.is_empty();
+        let before: Vec<_> =
+            changes.iter().map(|(key, _)| (key.clone(), store.get(key).and_then(resource_of))).collect();
+        store.propose(changes, now);
+        let proposal = |(key, old)| Some(Proposal::new(store.record(&key).filter(|r| r.is_proposal())?, old));
+        let proposals = before.into_iter().filter_map(proposal).collect();
+        let index = store.record(&key).map_or(Hlc(0), |r| r.write_id().hlc);
+        AppliedWrite { request, receipt: WriteReceipt { id: object, index, warnings }, key, proposals, has_records }
     }
 }

@@ -100,8 +100,8 @@ fn self_removed_node_exits_only_after_ack_or_timeout() {
     node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
     node.advance(Duration::from_millis(500));
     assert!(!node.stopped && node.replies.is_empty(), "{:?}", node.replies);
-    for _ in 0..3 {
-        node.advance(Duration::from_secs(1));
+    for _ in 0..30 {
+        node.advance(Duration::from_millis(100));
     }
     assert!(node.stopped && matches!(&node.replies[..], [(RequestId(7), Ok(_))]), "{:?}", node.replies);
 }

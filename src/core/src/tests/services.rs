@@ -125,8 +125,8 @@ fn object_rotation_updates_all_services_atomically() {
     node.handle(Event::Request { id: RequestId(5), request: rotate("motd.v2", &[old]) });
     let write_sizes: Vec<usize> = node.unfinished_writes.iter().map(|(_, keys)| keys.len()).collect();
     assert!(
-        matches!(write_sizes[..], [n] if n >= 5),
-        "the object, two services and their revisions in one write: {write_sizes:?}"
+        matches!(write_sizes[..], [proposed, confirmed] if proposed >= 5 && confirmed >= 3),
+        "one write proposes the object, two services and their revisions, and one confirms them: {write_sizes:?}"
     );
     node.auto_persist = true;
     node.complete_writes();

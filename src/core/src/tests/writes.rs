@@ -1,41 +1,112 @@
 //! Tests of rejected input, concurrent writes and the wait for a quorum.
 
 use super::*;
+use peer_model::lineage::{Lineage, WriteId};
+use peer_model::record::{Hlc, LogId, Record, Stamp};
+use peer_model::wire::message::{CommittedVersion, MemberEntry, MemberState};
+
+const OTHERS: [NodeId; 2] = [NodeId::from_u128(2), NodeId::from_u128(3)];
+
+fn add_members(node: &mut SingleNode, members: &[NodeId]) {
+    let addr = "10.0.0.2:7373".parse().unwrap();
+    let entry = |id: &NodeId| MemberEntry { node: *id, addr, generation: 1, incarnation: 0, state: MemberState::Alive };
+    node.core.cluster.members.detector.handle_members(
+        members[0],
+        members.iter().map(entry).collect(),
+        false,
+        node.mono,
+    );
+    node.core.cluster.members.detector.record_message(members[0], node.mono);
+}
+
+/// Creates one of three voters, with the service `web`. The other voters send nothing.
+fn follower() -> SingleNode {
+    let mut node = SingleNode::new_leader();
+    node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap();
+    add_members(&mut node, &OTHERS);
+    set_voters(&mut node, &[ME, OTHERS[0], OTHERS[1]], 0);
+    node.advance(Duration::from_millis(1));
+    node
+}
+
+fn receive(node: &mut SingleNode, message: &Message) {
+    node.handle(Event::Message { from: OTHERS[0], bytes: codec::encode(message) });
+}
+
+/// Starts an update of `web` as request 7. Returns the service's record before and after it.
+fn start_update(node: &mut SingleNode) -> (Record, Record) {
+    let id = node.core.query().services()[0].service.id;
+    let record = |node: &SingleNode| node.core.cluster.store.record(&Key::Service(id)).unwrap().clone();
+    let base = record(node);
+    let request = Request::UpdateService { id, version: None, spec_json: SPEC.replace("nginx", "ours"), auth: None };
+    node.handle(Event::Request { id: RequestId(7), request });
+    (base, record(node))
+}
+
+/// Returns `record` as the leader `OTHERS[0]` would confirm it.
+fn confirmed(record: &Record) -> Record {
+    let author = OTHERS[0];
+    let stamp = Stamp { term: Term { round: 9, node: author }, hlc: Hlc::new(WallTime(1), 0), author };
+    Record { stamp, seq: LogId { author, generation: 1 }.seq(1), ..record.clone() }
+}
+
+/// Returns a confirmed write of another node that is based on `base`.
+fn rival_of(base: &Record) -> Record {
+    let write = WriteId { hlc: Hlc(base.write_id().hlc.0 + 1), author: OTHERS[1] };
+    Record { lineage: Lineage::new(write, base.lineage.writes()), ..confirmed(base) }
+}
+
+fn committed(record: &Record) -> Message {
+    let Record { key, stamp, lineage, .. } = record.clone();
+    Message::Committed(CommittedVersion { key, stamp, lineage, is_deleted: false })
+}
 
 #[test]
-fn write_fails_when_replaced_by_concurrent_remote_write() {
-    let mut node = SingleNode::new_leader();
-    node.create(1);
-    let service = node.core.query().services()[0].service.clone();
-    node.auto_persist = false;
-    let update = |image: &str| Request::UpdateService {
-        id: service.id,
-        version: None,
-        spec_json: SPEC.replace("nginx", image),
-        auth: None,
-    };
-    node.handle(Event::Request { id: RequestId(2), request: update("ours") });
-    // A concurrent write from another node, with a slightly later hybrid time.
-    let other = NodeId::from_u128(2);
-    let key = Key::Service(service.id);
-    let hlc = node.core.cluster.store.next_timestamp(node.now());
-    let stamp = peer_model::record::Stamp { term: Term::ZERO, hlc, author: other };
-    let seq = peer_model::record::LogId { author: other, generation: 1 }.seq(1);
-    let now = node.now();
-    let remote_record = peer_model::record::Record { key, value: Some(Value::Service(service.clone())), stamp, seq };
-    assert_eq!(node.core.cluster.store.handle_push(other, vec![remote_record], now).len(), 1, "the record is accepted");
-    node.complete_writes();
-    assert!(
-        matches!(node.replies.last(), Some((RequestId(2), Err(RequestError::OutOfSequence)))),
-        "{:?}",
-        node.replies
-    );
+fn write_fails_without_conflict_report_when_rival_is_committed() {
+    let mut node = follower();
+    let rival = rival_of(&start_update(&mut node).0);
+    receive(&mut node, &committed(&rival));
+    assert_eq!(node.replies, [(RequestId(7), Err(RequestError::OutOfSequence))]);
+    receive(&mut node, &Message::Push { records: vec![rival] });
+    assert_eq!(node.core.query().cluster().conflicts, [""; 0]);
+}
 
-    // A later write from the same node is not a conflict.
-    node.handle(Event::Request { id: RequestId(3), request: update("first") });
-    node.handle(Event::Request { id: RequestId(4), request: update("second") });
-    node.complete_writes();
-    assert_eq!(node.replies.iter().filter(|(_, reply)| reply.is_err()).count(), 1, "{:?}", node.replies);
+#[test]
+fn pending_write_that_loses_is_reported_as_conflict() {
+    let mut node = follower();
+    let rival = rival_of(&start_update(&mut node).0);
+    (0..11).for_each(|_| node.advance(Duration::from_millis(100)));
+    assert!(matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.pending().is_some()), "{:?}", node.replies);
+    receive(&mut node, &Message::Push { records: vec![rival.clone()] });
+    assert_eq!(node.core.query().services()[0].index, rival.write_id().hlc);
+    let conflicts = node.core.query().cluster().conflicts;
+    assert!(matches!(&conflicts[..], [text] if text.contains("change to service web")), "{conflicts:?}");
+}
+
+/// Regression: on a busy machine the voters responded after 160 ms, and the write was pending.
+#[test]
+fn write_is_acknowledged_when_voters_respond_slowly() {
+    let mut node = follower();
+    let (_, proposal) = start_update(&mut node);
+    for _ in 0..3 {
+        (0..8).for_each(|_| node.advance(Duration::from_millis(100)));
+        node.core.cluster.members.detector.record_message(OTHERS[0], node.mono);
+    }
+    assert_eq!(node.replies, []);
+    receive(&mut node, &committed(&confirmed(&proposal)));
+    assert!(matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.warnings.is_empty()), "{:?}", node.replies);
+}
+
+#[test]
+fn sole_voter_acknowledges_write_only_when_second_node_has_it() {
+    let mut node = SingleNode::new_leader();
+    add_members(&mut node, &OTHERS[..1]);
+    node.create(7);
+    node.advance(Duration::from_millis(100));
+    assert_eq!(node.replies, []);
+    let versions = node.core.cluster.store.version_vector().clone();
+    receive(&mut node, &Message::PushAck { versions });
+    assert!(matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.warnings.is_empty()), "{:?}", node.replies);
 }
 
 #[test]
@@ -62,7 +133,7 @@ fn rejected_request_changes_nothing() {
     let (changes, service) = (node.core.change_count(), node.core.query().services()[0].service.id);
     let bad = Request::UpdateService { id: service, version: None, spec_json: "{\"Name\": 1".into(), auth: None };
     node.handle(Event::Request { id: RequestId(3), request: bad });
-    let stale = Some(peer_model::record::Hlc(1));
+    let stale = Some(Hlc(1));
     let stale = Request::UpdateService { id: service, version: stale, spec_json: SPEC.into(), auth: None };
     node.handle(Event::Request { id: RequestId(4), request: stale });
     assert!(matches!(
@@ -70,37 +141,4 @@ fn rejected_request_changes_nothing() {
         [(_, Err(io::RequestError::InvalidSpec(_))), (_, Err(io::RequestError::OutOfSequence))]
     ));
     assert_eq!(node.core.change_count(), changes);
-}
-
-/// Regression: with two voters powered off, a node's first write waited 200 ms while later writes
-/// waited 100 ms.
-#[test]
-fn first_write_uses_measured_quorum_rtt() {
-    let mut node = SingleNode::new_leader();
-    let others = [NodeId::from_u128(2), NodeId::from_u128(3)];
-    let entry = |member: NodeId| peer_model::wire::message::MemberEntry {
-        node: member,
-        addr: "10.0.0.2:7373".parse().unwrap(),
-        generation: 1,
-        incarnation: 0,
-        state: peer_model::wire::message::MemberState::Alive,
-    };
-    node.core.cluster.members.detector.handle_members(others[0], others.map(entry).to_vec(), false, node.mono);
-    node.core.cluster.members.detector.record_message(others[0], node.mono);
-    set_voters(&mut node, &[ME, others[0], others[1]], 0);
-    node.advance(Duration::ZERO);
-    node.advance(Duration::from_millis(1));
-    node.core.cluster.members.detector.record_message(others[0], node.mono);
-    // From here on, neither voter responds.
-    node.advance(Duration::from_millis(1));
-    node.create(7);
-    node.advance(Duration::from_millis(80));
-    assert!(node.replies.is_empty(), "{:?}", node.replies);
-    node.advance(Duration::from_millis(10));
-    let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
-    assert!(
-        receipt.pending().is_some_and(|w| w.message.starts_with("pending: stored on 1 of ")),
-        "{:?}",
-        receipt.warnings
-    );
 }

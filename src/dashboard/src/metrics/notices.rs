@@ -36,7 +36,7 @@ impl NoticeCounters {
             Notice::RolloutState { state: "paused" | "rollback_paused", .. } => &self.rollouts_paused,
             Notice::RolloutState { state: "rollback_started", .. } => &self.rollbacks,
             Notice::TaskStatus { .. } | Notice::RolloutState { .. } | Notice::Removed => return,
-            Notice::Warning(_) => &self.warnings,
+            Notice::Warning(_) | Notice::WriteConflict { .. } => &self.warnings,
         };
         counter.inc();
     }

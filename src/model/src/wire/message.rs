@@ -4,7 +4,9 @@
 //! message.
 
 use crate::ids::{NodeId, TaskId};
-use crate::record::{LogId, Record, Term};
+use crate::lineage::Lineage;
+use crate::record::{Key, LogId, Record, Stamp, Term};
+use crate::time::WallTime;
 use crate::voter_set::VoterSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -221,6 +223,39 @@ pub enum Message {
         /// The tasks that are permitted to run.
         tasks: Vec<TaskId>,
     },
+
+    /// Requests a `Committed` response from the leader, as soon as a version of `key` with a stamp
+    /// above `after` is committed.
+    CommitRequest {
+        /// The key of an operator's write.
+        key: Key,
+        /// The stamp of the sender's proposal, or of a committed version that it is based on.
+        after: Stamp,
+    },
+    /// The leader's response to `CommitRequest`.
+    Committed(CommittedVersion),
+
+    /// Sent by a leader to the voters if its own clock may be wrong.
+    ClockRequest,
+    /// Response to `ClockRequest`.
+    ClockResponse {
+        /// The time on the sender's wall clock.
+        wall: WallTime,
+    },
+}
+
+/// A confirmed version that a majority of the voters stored while its leader held the lease. Every
+/// version that a leader confirms afterwards is based on it, so the statement never becomes stale.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommittedVersion {
+    /// The record's key.
+    pub key: Key,
+    /// The record's stamp.
+    pub stamp: Stamp,
+    /// The record's lineage.
+    pub lineage: Lineage,
+    /// True if the record is a tombstone.
+    pub is_deleted: bool,
 }
 
 /// Request for a permit to run one task. The task is an at-most-once task, or a running task whose
@@ -239,9 +274,9 @@ pub struct PermitRequest {
 pub fn traffic_category(bytes: &[u8]) -> &'static str {
     match bytes.get(2) {
         Some(0..=2 | 16 | 17) => "membership",
-        Some(3..=6 | 10..=15 | 18 | 19) => "records",
+        Some(3..=6 | 10..=15 | 18 | 19 | 22 | 23) => "records",
         Some(7 | 8) => "routing",
-        Some(9 | 20 | 21) => "lease",
+        Some(9 | 20 | 21 | 24 | 25) => "lease",
         _ => "other",
     }
 }
@@ -383,6 +418,7 @@ mod tests {
             (Message::RoutesApplied { author, seq: 1 }, "routing"),
             (Message::RequestPermits { number: 1, leadership_id: 0, requests: Vec::new() }, "lease"),
             (Message::GrantPermits { number: 1, leadership_id: 0, tasks: Vec::new() }, "lease"),
+            (Message::ClockRequest, "lease"),
             (Message::Lease(LeaseMessage::Release { ballot: Term { round: 0, node: author } }), "lease"),
         ] {
             assert_eq!(traffic_category(&encode(&message)), expected, "{message:?}");

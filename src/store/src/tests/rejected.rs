@@ -173,12 +173,14 @@ fn foreign_status_is_rejected_and_node_removal_is_final() {
         value: Some(Value::NodeSpec(readded)),
         stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, 7), author: node(1) },
         seq: 2,
+        lineage: Default::default(),
     };
     let status = Record {
         key: Key::TaskStatus(TaskId::from_u128(1)),
         value: Some(Value::TaskStatus(TaskStatus::new(TaskId::from_u128(1), node(2), now.wall))),
         stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, 8), author: node(1) },
         seq: 3,
+        lineage: Default::default(),
     };
     let store = cluster.stores.get_mut(&node(2)).unwrap();
     assert!(store.handle_push(node(1), vec![record, status], now).is_empty());
