@@ -47,6 +47,9 @@ pub enum SyncError {
     IpForwarding(io::Error),
     #[error(transparent)]
     Nft(ToolError),
+    /// The rule in the `FORWARD` chain could not be checked or written.
+    #[error("iptables: {0}")]
+    Iptables(ToolError),
     #[error("connection tracking: {0}")]
     Conntrack(io::Error),
 }

@@ -1,5 +1,5 @@
-//! Host integration of the kernel data plane: capability checks, locking, and the `nft` and
-//! `iptables` commands.
+//! Host integration of the kernel data plane: capability checks, locking, and the `nft`
+//! command.
 //!
 //! Only one agent per network namespace may own the rules. Every command has a timeout.
 
@@ -7,7 +7,7 @@ use super::error::AcquireError;
 use super::listing::Listing;
 use super::rules::{RuleConfig, Rules, TABLE};
 use super::{KernelAccess, rules};
-use peer_linux::conntrack::{self, EntryFilter, MARK};
+use peer_linux::conntrack::{self, EntryFilter};
 use peer_linux::netlink::Netlink;
 use peer_linux::tool::{ToolError, run};
 use std::io;
@@ -49,6 +49,7 @@ pub async fn acquire(config: RuleConfig) -> Result<KernelAccess, AcquireError> {
     nft(&["-c"], &rules::sample().render(&config)).await.map_err(AcquireError::InvalidRules)?;
     run("nft", &["-j", "list", "tables"], "").await.map_err(AcquireError::NoJson)?;
     run("iptables", &["--version"], "").await.map_err(AcquireError::Iptables)?;
+    run("iptables-restore", &["--version"], "").await.map_err(AcquireError::Iptables)?;
     if has_table("docker-bridges").await {
         return Err(AcquireError::DockerUsesNftables);
     }
@@ -71,38 +72,6 @@ pub async fn list_rules() -> Option<Listing> {
 /// Atomically replaces the mesh's table with `rules`.
 pub async fn write_rules(rules: &Rules, config: &RuleConfig) -> Result<(), ToolError> {
     nft(&[], &rules.render(config)).await.map(drop)
-}
-
-/// Adds a rule to the `DOCKER-USER` chain that accepts mesh traffic. Returns true if the rule is
-/// present afterwards.
-///
-/// Without the rule, the engine drops forwarded traffic that it did not set up itself. The chain
-/// does not exist until the engine has created it.
-pub async fn add_docker_accept_rule() -> bool {
-    let rule = docker_accept_rule();
-    let args_for = |command: &'static str| {
-        let mut args = vec!["-w", "5", command, "DOCKER-USER"];
-        args.extend(rule.iter().map(String::as_str));
-        args
-    };
-    if run("iptables", &args_for("-C"), "").await.is_ok() {
-        return true;
-    }
-    run("iptables", &args_for("-I"), "").await.is_ok()
-}
-
-/// Removes the mesh's rule from the `DOCKER-USER` chain.
-pub async fn remove_docker_accept_rule() {
-    let rule = docker_accept_rule();
-    let mut args = vec!["-w", "5", "-D", "DOCKER-USER"];
-    args.extend(rule.iter().map(String::as_str));
-    // The command fails if the rule is already gone, which is the desired state.
-    let _ = run("iptables", &args, "").await;
-}
-
-fn docker_accept_rule() -> [String; 10] {
-    let mark = format!("{MARK:#x}/{MARK:#x}");
-    ["-m", "connmark", "--mark", &mark, "-m", "comment", "--comment", "peer mesh", "-j", "ACCEPT"].map(str::to_owned)
 }
 
 /// Enables IPv4 forwarding between the host's networks, as the engine also does.

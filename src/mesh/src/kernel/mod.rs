@@ -15,6 +15,7 @@
 //! Entries for a stopped replica or a failed node are deleted, so that clients do not hang on them.
 
 mod error;
+mod forward_rule;
 mod host;
 mod listing;
 mod rules;
@@ -70,7 +71,7 @@ const FIRST_POLL_DELAY: Duration = Duration::from_millis(2);
 const REQUIRED_IDLE_POLLS: u32 = 3;
 /// Interval between checks that the installed rules are unchanged.
 const RULE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The `DOCKER-USER` rule is checked at least once per this many rule checks.
+/// The rule in `FORWARD` is checked at least once per this many rule checks.
 const DOCKER_RULE_CHECK_TICKS: u32 = 5;
 /// All entries are scanned for stale targets once per this many rule checks. The other checks scan
 /// only recently removed targets and nodes that are down.
@@ -229,9 +230,12 @@ impl RuleWriter {
         host::write_rules(rules, &self.config).await.map_err(SyncError::Nft)
     }
 
-    async fn add_docker_accept_rule(&self) -> bool {
+    async fn install_forward_rule(&self) -> Result<bool, SyncError> {
         let lock = self.lock.lock().await;
-        lock.is_some() && host::add_docker_accept_rule().await
+        if lock.is_none() {
+            return Err(SyncError::Uninstalled);
+        }
+        forward_rule::install().await.map_err(SyncError::Iptables)
     }
 
     async fn uninstall(&self) {
@@ -246,7 +250,9 @@ async fn remove_rules() {
     if let Err(error) = host::write_rules(&Rules::default(), &RuleConfig::default()).await {
         tracing::warn!(%error, "failed to remove the mesh's rules; run `nft delete table ip {}`", rules::TABLE);
     }
-    host::remove_docker_accept_rule().await;
+    if let Err(error) = forward_rule::remove().await {
+        tracing::warn!(%error, "failed to remove the iptables rule with the comment \"peer mesh\"");
+    }
 }
 
 /// Removes rules left by an agent that is no longer running. Called by an agent that uses the
@@ -257,8 +263,9 @@ pub async fn remove_stale_rules() {
         tracing::info!("removing mesh rules left by a previous agent");
         return remove_rules().await;
     }
-    // The previous agent may have left its `DOCKER-USER` rule without a table.
-    host::remove_docker_accept_rule().await;
+    // The previous agent may have left its iptables rule without a table. This fails if the agent
+    // may not use iptables.
+    let _ = forward_rule::remove().await;
 }
 
 /// Rules left by the previous agent process. They stay installed until the route table is complete
@@ -332,7 +339,7 @@ struct Reconciler {
     /// The nftables generation after this agent's last write. `None` if another program changed the
     /// rules at the same time.
     generation: Option<u32>,
-    /// The mesh's rule is present in the `DOCKER-USER` chain.
+    /// The mesh's rule is in its place in the `FORWARD` chain.
     docker_rule_present: bool,
     /// The rules in the kernel may differ from `installed`.
     needs_rewrite: bool,
@@ -476,8 +483,10 @@ impl Reconciler {
         let routes = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
         let rules = Rules::from_table(&self.table, &self.writer.config, &self.userspace_ports, &routes);
         if self.needs_rewrite || rules != self.installed {
+            // Docker 20.10 inserts rules ahead of the mesh's rule whenever it creates a network.
+            self.docker_rule_present &= self.generation == self.netlink.generation().ok();
             if !self.docker_rule_present && rules.has_targets() {
-                self.docker_rule_present = self.writer.add_docker_accept_rule().await;
+                self.install_forward_rule().await;
             }
             let before = self.netlink.generation().ok();
             if let Err(error) = self.writer.write(&rules).await {
@@ -532,7 +541,17 @@ impl Reconciler {
         }
     }
 
+    async fn install_forward_rule(&mut self) {
+        match self.writer.install_forward_rule().await {
+            Ok(is_present) => self.docker_rule_present = is_present,
+            Err(error) => self.log_error_once(error),
+        }
+    }
+
     fn log_error_once(&mut self, error: SyncError) {
+        if matches!(error, SyncError::Uninstalled) {
+            return;
+        }
         let error = error.to_string();
         if self.last_error != error {
             tracing::warn!(error, "failed to synchronize the mesh with the kernel; retrying");
@@ -540,7 +559,7 @@ impl Reconciler {
         }
     }
 
-    /// Restores the rules and the `DOCKER-USER` rule if another program changed or flushed them.
+    /// Restores the rules and the rule in `FORWARD` if another program changed or flushed them.
     /// Also deletes stale conntrack entries.
     async fn check_rules(&mut self, tick: u32) {
         let adoption_expired = self.adopted.as_ref().is_some_and(|adopted| adopted.until <= Instant::now());
@@ -556,7 +575,7 @@ impl Reconciler {
             && self.installed.has_targets()
             && (rules_changed || tick.is_multiple_of(DOCKER_RULE_CHECK_TICKS))
         {
-            self.docker_rule_present = self.writer.add_docker_accept_rule().await;
+            self.install_forward_rule().await;
         }
         if !keep_adopted && (adoption_expired || self.needs_rewrite || rules_changed && !self.installed.is_empty()) {
             self.needs_rewrite = true;
