@@ -16,5 +16,6 @@ mod faults;
 mod lifecycle;
 mod mesh;
 mod network;
+mod security;
 mod setup_teardown;
 mod support;

@@ -24,6 +24,8 @@ lossless_struct! {
         pub user: Option<String> = "User",
         /// Additional groups of the process.
         pub groups: Option<Vec<String>> = "Groups",
+        /// The security options.
+        pub privileges: Option<Privileges> = "Privileges",
         /// Whether an init process runs as PID 1. The default is the engine's.
         pub init: Option<bool> = "Init",
         /// The signal that stops the container.
@@ -60,6 +62,54 @@ lossless_struct! {
         pub ulimits: Option<Vec<Ulimit>> = "Ulimits",
         /// The adjustment of the out-of-memory score, from -1000 to 1000.
         pub oom_score_adj: Option<i64> = "OomScoreAdj",
+    }
+}
+
+lossless_struct! {
+    /// The security options of a container.
+    pub struct Privileges {
+        /// The SELinux label.
+        pub selinux_context: Option<SelinuxContext> = "SELinuxContext",
+        /// The seccomp profile.
+        pub seccomp: Option<SeccompOptions> = "Seccomp",
+        /// The AppArmor profile.
+        pub app_armor: Option<AppArmorOptions> = "AppArmor",
+        /// Whether processes are prevented from gaining privileges, for example through setuid.
+        pub no_new_privileges: Option<bool> = "NoNewPrivileges",
+    }
+}
+
+lossless_struct! {
+    /// The SELinux label of a container. The engine chooses the parts that are absent.
+    pub struct SelinuxContext {
+        /// Whether SELinux labelling is turned off.
+        pub disable: Option<bool> = "Disable",
+        /// The label's user.
+        pub user: Option<String> = "User",
+        /// The label's role.
+        pub role: Option<String> = "Role",
+        /// The label's type.
+        pub kind: Option<String> = "Type",
+        /// The label's level.
+        pub level: Option<String> = "Level",
+    }
+}
+
+lossless_struct! {
+    /// The seccomp settings of a container.
+    pub struct SeccompOptions {
+        /// `default`, `unconfined` or `custom`.
+        pub mode: Option<String> = "Mode",
+        /// The JSON of a custom profile, in base64.
+        pub profile: Option<String> = "Profile",
+    }
+}
+
+lossless_struct! {
+    /// The AppArmor settings of a container.
+    pub struct AppArmorOptions {
+        /// `default` or `disabled`.
+        pub mode: Option<String> = "Mode",
     }
 }
 

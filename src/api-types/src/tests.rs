@@ -35,7 +35,7 @@ fn recorded_specs_round_trip() {
         assert_fully_typed(&round_trip(text));
     }
     let stack: ServiceSpec = round_trip(include_str!("../../model/src/spec/testdata/stack-web.json"));
-    assert!(stack.container().unwrap().extra.contains_key("Privileges"));
+    assert!(stack.container().unwrap().privileges.as_ref().unwrap().extra.contains_key("CredentialSpec"));
 }
 
 #[test]

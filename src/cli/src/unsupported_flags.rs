@@ -102,12 +102,6 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
     },
     UnsupportedFlags {
         commands: CREATE_AND_UPDATE,
-        flags: &["--security-opt"],
-        reason: "services always use the engine's default security profile",
-        alternative: "set the profile in daemon.json on the nodes, and select those nodes with --constraint",
-    },
-    UnsupportedFlags {
-        commands: CREATE_AND_UPDATE,
         flags: &["--volume", "-v", "--tmpfs"],
         reason: "this flag only applies to docker run",
         alternative: "use --mount type=volume,source=data,target=/data, or type=bind, or type=tmpfs (--mount-add in an update)",

@@ -2,7 +2,7 @@
 
 use crate::interpolate::{EnvFileError, InterpolationError};
 use crate::resources::FileKind;
-use crate::syntax::{EmptyCapability, PortError, UlimitError, UnclosedQuote};
+use crate::syntax::{EmptyCapability, PortError, SecurityOptionError, UlimitError, UnclosedQuote};
 use peer_api_types::ModeKind;
 use peer_model::spec::devices::HardwareError;
 use peer_model::units::UnitError;
@@ -180,6 +180,9 @@ pub enum KeyError {
     /// A ulimit is invalid.
     #[error(transparent)]
     Ulimit(#[from] UlimitError),
+    /// A security option is invalid.
+    #[error(transparent)]
+    SecurityOption(#[from] SecurityOptionError),
     /// A device or a GPU request is invalid.
     #[error(transparent)]
     Hardware(#[from] HardwareError),

@@ -6,12 +6,12 @@ use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use crate::interpolate::parse_env_file;
 use crate::resources::{FileKind, FileObject, Network, labels_with_namespace};
-use crate::syntax::{Port, Ports, ShellWords, parse_capability, parse_ulimit};
+use crate::syntax::{Port, Ports, ShellWords, apply_security_option, parse_capability, parse_ulimit};
 use crate::volumes::{Volume, mount, tmpfs};
 use crate::{IMAGE_LABEL, NAMESPACE_LABEL, deploy, devices};
 use peer_api_types::{
     ConfigReference, ContainerSpec, DnsConfig, Driver, FileTarget, HealthConfig, Mount, NetworkAttachmentConfig,
-    SecretReference, ServiceSpec, Ulimit, omit_empty,
+    Privileges, SecretReference, ServiceSpec, Ulimit, omit_empty,
 };
 use peer_model::spec::{HOST_NETWORK, PortOptions};
 use serde_json::Value;
@@ -83,6 +83,7 @@ const KNOWN_KEYS: &[&str] = &[
     "sysctls",
     "cap_add",
     "cap_drop",
+    "security_opt",
     "ulimits",
     "networks",
     "ports",
@@ -119,7 +120,6 @@ const IGNORED_KEYS: &[&str] = &[
     "pid",
     "platform",
     "pull_policy",
-    "security_opt",
     "userns_mode",
     "develop",
     "attach",
@@ -205,6 +205,7 @@ fn container(
         sysctls: field.optional("sysctls", Field::labels)?,
         capability_add: field.optional("cap_add", capabilities)?,
         capability_drop: field.optional("cap_drop", capabilities)?,
+        privileges: field.optional("security_opt", |options| privileges(options, context))?.and_then(omit_empty),
         ulimits: field.optional("ulimits", ulimits)?,
         oom_score_adj: field.optional("oom_score_adj", Field::parsed)?,
         healthcheck: field.optional("healthcheck", |check| healthcheck(check, report))?,
@@ -227,6 +228,16 @@ fn container(
         )?),
         ..ContainerSpec::default()
     })
+}
+
+/// Converts `security_opt`. The path of a seccomp profile is relative to the Compose file.
+fn privileges(field: &Field<'_>, context: &Context<'_>) -> Result<Privileges, ComposeError> {
+    let mut privileges = Privileges::default();
+    for item in field.items()? {
+        apply_security_option(&mut privileges, &item.text()?, |name| context.path(name))
+            .map_err(|error| item.error(error))?;
+    }
+    Ok(privileges)
 }
 
 /// Returns the arguments of a command. A string is split by shell rules, and a list is used

@@ -334,3 +334,27 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
         assert!(error.to_string().contains(expected), "{service}: {error}");
     }
 }
+
+#[test]
+fn security_opt_becomes_privileges() {
+    let load = |options: &str| {
+        let file = format!("services: {{web: {{image: nginx, security_opt: {options}}}}}");
+        TestFiles::new(&[("a.yml", &file), ("profile.json", "{ }\n")]).load(&["a.yml"])
+    };
+    let options = r#"["no-new-privileges:true", "seccomp=profile.json", "apparmor:unconfined", "label:level:s0:c1"]"#;
+    let expected = json!({
+        "NoNewPrivileges": true, "Seccomp": {"Mode": "custom", "Profile": "e30="}, "AppArmor": {"Mode": "disabled"},
+        "SELinuxContext": {"Level": "s0:c1"},
+    });
+    assert_eq!(spec(&load(options).unwrap(), "web")["TaskTemplate"]["ContainerSpec"]["Privileges"], expected);
+    for (option, reason) in [
+        ("apparmor=mine", "cannot select the AppArmor profile"),
+        ("seccomp=missing.json", "cannot read the seccomp profile"),
+        ("seccomp=a.yml", "is not valid JSON"),
+        ("no-new-privileges=maybe", "not a supported security option"),
+        ("systempaths=unconfined", "not a supported security option"),
+    ] {
+        let error = load(&format!("[{option}]")).unwrap_err().to_string();
+        assert!(error.contains("services.web.security_opt") && error.contains(reason), "{error}");
+    }
+}

@@ -18,7 +18,7 @@ pub enum SpecCommand {
 
 /// Field paths and their flags. A trailing `+` means that `service update` appends `-add` to the
 /// flag. The first match wins, so a path must come before its parent.
-const FLAGS: [(&str, &str); 75] = [
+const FLAGS: [(&str, &str); 76] = [
     ("Name", "--name"),
     ("Labels.peer.devices", "--device+"),
     ("Labels.peer.privileged", "--privileged"),
@@ -61,6 +61,7 @@ const FLAGS: [(&str, &str); 75] = [
     ("TaskTemplate.ContainerSpec.Ulimits", "--ulimit+"),
     ("TaskTemplate.ContainerSpec.CapabilityAdd", "--cap-add"),
     ("TaskTemplate.ContainerSpec.CapabilityDrop", "--cap-drop"),
+    ("TaskTemplate.ContainerSpec.Privileges", "--security-opt"),
     ("TaskTemplate.ContainerSpec.OomScoreAdj", "--oom-score-adj"),
     ("TaskTemplate.Resources.Limits.NanoCPUs", "--limit-cpu"),
     ("TaskTemplate.Resources.Limits.MemoryBytes", "--limit-memory"),

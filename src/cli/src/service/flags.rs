@@ -9,7 +9,7 @@ use peer_api_types::{
     ContainerSpec, Driver, FailureAction, HealthConfig, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec,
     UpdateConfig, UpdateOrder, omit_empty,
 };
-use peer_compose::syntax::{ShellWords, parse_capability};
+use peer_compose::syntax::{ShellWords, apply_security_option, parse_capability};
 use peer_model::spec::{STOP_AFTER_DISCONNECT_LABEL, devices};
 use peer_model::units::{Bytes, NanoCpus, Nanos, parse_bool};
 use serde_json::Number;
@@ -57,6 +57,11 @@ pub struct ServiceFlags {
     /// Drop a Linux capability
     #[arg(long, value_name = "CAP", value_parser = parse_capability)]
     cap_drop: Vec<String>,
+    /// Set a security option: no-new-privileges[=BOOL], seccomp=FILE|unconfined|default,
+    /// apparmor=unconfined|default, or
+    /// label=user:USER|role:ROLE|type:TYPE|level:LEVEL|disable|default
+    #[arg(long, value_name = "OPTION")]
+    security_opt: Vec<String>,
     /// Give the containers all capabilities and host devices, and disable the engine's security
     /// profiles
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
@@ -289,7 +294,18 @@ impl ServiceFlags {
         set(&mut container.init, self.init);
         set(&mut container.stop_grace_period, nanos(self.stop_grace_period));
         self.apply_capabilities(container);
+        self.apply_security_options(container)?;
         self.apply_healthcheck(container)
+    }
+
+    fn apply_security_options(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
+        for option in &self.security_opt {
+            let mut privileges = container.privileges.take().unwrap_or_default();
+            apply_security_option(&mut privileges, option, |name| name.into())
+                .map_err(|error| CliError::usage(format!("--security-opt: {error}")))?;
+            container.privileges = omit_empty(privileges);
+        }
+        Ok(())
     }
 
     /// Updates the capability lists with the docker CLI's rules:

@@ -210,6 +210,20 @@ fn add_and_rm_flags_edit_single_list_entries() {
 }
 
 #[test]
+fn security_opt_changes_only_the_named_setting() {
+    let updated = |option: &str| {
+        let privileges = json!({ "NoNewPrivileges": true, "Seccomp": { "Mode": "unconfined" } });
+        let spec = json!({ "TaskTemplate": { "ContainerSpec": { "Privileges": privileges } } });
+        updated_spec(spec, &["--security-opt", option])
+            .map(|spec| spec["TaskTemplate"]["ContainerSpec"]["Privileges"].clone())
+    };
+    assert_eq!(updated("seccomp=default").unwrap(), json!({ "NoNewPrivileges": true }));
+    assert_eq!(updated("no-new-privileges=false").unwrap(), json!({ "Seccomp": { "Mode": "unconfined" } }));
+    assert_eq!(updated("label=disable").unwrap()["SELinuxContext"], json!({ "Disable": true }));
+    assert_eq!(updated("label=colour:red").unwrap_err().code(), 2);
+}
+
+#[test]
 fn cap_add_and_cap_drop_cancel_out() {
     let caps = |add: &[&str], drop: &[&str], line: &str| {
         let spec = json!({ "TaskTemplate": { "ContainerSpec": { "CapabilityAdd": add, "CapabilityDrop": drop } } });

@@ -12,7 +12,7 @@ use peer_api_types::{NetworkCreateResponse, Warnings};
 ///
 /// A `[]` suffix means that list indexes are the same in both, so the index is shown. A path must
 /// come before any path that is a prefix of it.
-const COMPOSE_KEYS: [(&str, &str); 75] = [
+const COMPOSE_KEYS: [(&str, &str); 76] = [
     ("Name", ""),
     ("Labels.peer.devices", "devices"),
     ("Labels.peer.privileged", "privileged"),
@@ -56,6 +56,7 @@ const COMPOSE_KEYS: [(&str, &str); 75] = [
     ("TaskTemplate.ContainerSpec.Ulimits", "ulimits"),
     ("TaskTemplate.ContainerSpec.CapabilityAdd", "cap_add[]"),
     ("TaskTemplate.ContainerSpec.CapabilityDrop", "cap_drop[]"),
+    ("TaskTemplate.ContainerSpec.Privileges", "security_opt"),
     ("TaskTemplate.ContainerSpec.OomScoreAdj", "oom_score_adj"),
     ("TaskTemplate.Resources.Limits.NanoCPUs", "deploy.resources.limits.cpus"),
     ("TaskTemplate.Resources.Limits.MemoryBytes", "deploy.resources.limits.memory"),

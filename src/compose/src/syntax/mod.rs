@@ -4,8 +4,10 @@
 
 mod ports;
 mod process;
+mod security;
 mod words;
 
 pub use ports::{Port, PortError, Ports, mesh_options, options_label_of, remove_options};
 pub use process::{EmptyCapability, UlimitError, parse_capability, parse_ulimit};
+pub use security::{SecurityOptionError, apply_security_option};
 pub use words::{ShellWords, UnclosedQuote, split_fields};

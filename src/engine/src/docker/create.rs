@@ -11,7 +11,9 @@ use peer_model::engine::{
 };
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::devices::{Device, Gpus};
-use peer_model::spec::{ContainerSpec, HOST_NETWORK, Healthcheck, Mount, MountKind, PublishedPort, Resources};
+use peer_model::spec::{
+    ContainerSpec, HOST_NETWORK, Healthcheck, Mount, MountKind, PublishedPort, Resources, Seccomp, SecurityOptions,
+};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -99,6 +101,7 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
         shm_size: spec.hardware.shm_bytes.and_then(non_zero),
         cap_add: non_empty(spec.cap_add.clone()),
         cap_drop: non_empty(spec.cap_drop.clone()),
+        security_opt: non_empty(security_options(&spec.security)),
         dns: non_empty(super::dns::servers(&plan.networks, &spec.dns.servers)),
         dns_search: non_empty(spec.dns.search.clone()),
         dns_options: non_empty(spec.dns.options.clone()),
@@ -111,6 +114,22 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
         ulimits: non_empty(ulimits(spec)),
         ..Default::default()
     })
+}
+
+/// Converts the options to the syntax of `docker run --security-opt`, as Swarm does.
+fn security_options(security: &SecurityOptions) -> Vec<String> {
+    let SecurityOptions { no_new_privileges, seccomp, apparmor_disabled, selinux } = security;
+    let mut options = Vec::from_iter(selinux.disabled.then(|| "label=disable".to_owned()));
+    let parts = [("user", &selinux.user), ("role", &selinux.role), ("level", &selinux.level), ("type", &selinux.kind)];
+    options.extend(parts.into_iter().filter_map(|(part, value)| Some(format!("label={part}:{}", value.as_ref()?))));
+    options.extend(match seccomp {
+        Seccomp::Default => None,
+        Seccomp::Unconfined => Some("seccomp=unconfined".to_owned()),
+        Seccomp::Custom(profile) => Some(format!("seccomp={profile}")),
+    });
+    options.extend(apparmor_disabled.then(|| "apparmor=unconfined".to_owned()));
+    options.extend(no_new_privileges.then(|| "no-new-privileges=true".to_owned()));
+    options
 }
 
 /// Returns the ports to bind. A container on the host network binds its ports itself.
@@ -416,6 +435,19 @@ mod tests {
             "host networking needs no port bindings"
         );
         assert_eq!(sent.get("NetworkingConfig"), None);
+    }
+
+    #[test]
+    fn security_options_match_docker_run() {
+        let mut plan = full_plan();
+        assert_eq!(host_config(&plan, Vec::new()).unwrap().security_opt, None);
+        let security = &mut Arc::make_mut(&mut plan.spec).container.security;
+        security.selinux.kind = Some("svirt_t".into());
+        security.seccomp = Seccomp::Custom("{}".into());
+        security.apparmor_disabled = true;
+        security.no_new_privileges = true;
+        let expected = ["label=type:svirt_t", "seccomp={}", "apparmor=unconfined", "no-new-privileges=true"];
+        assert_eq!(host_config(&plan, Vec::new()).unwrap().security_opt, Some(strings(&expected)));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::json_cursor::{JsonCursor, quoted};
 use super::references::parse_file_refs;
+use super::security::parse_privileges;
 use super::{ContainerSpec, DnsConfig, HardwareAccess, Healthcheck, Mount, MountKind, SpecError, Ulimit, template};
 use crate::image::ImageRef;
 use peer_api_types::{Warning, WarningCode};
@@ -39,6 +40,7 @@ pub(super) fn parse_container(field: &JsonCursor<'_>, warnings: &mut Vec<Warning
         sysctls: field.field("Sysctls")?.text_map()?,
         cap_add: field.field("CapabilityAdd")?.non_empty_texts()?,
         cap_drop: field.field("CapabilityDrop")?.non_empty_texts()?,
+        security: parse_privileges(&field.field("Privileges")?)?,
         ulimits: field.field("Ulimits")?.items()?.iter().map(ulimit).collect::<Result<_, _>>()?,
         oom_score_adj: oom_score_adj(&field.field("OomScoreAdj")?)?,
         files: parse_file_refs(field)?,
@@ -56,16 +58,6 @@ fn reject_unsupported(field: &JsonCursor<'_>) -> Result<(), SpecError> {
     let isolation = field.field("Isolation")?;
     if !["", "default"].iter().any(|accepted| isolation.text().is_ok_and(|t| t.eq_ignore_ascii_case(accepted))) {
         isolation.reject_if_set("isolation technologies other than \"default\" are")?;
-    }
-    let privileges = field.field("Privileges")?;
-    for (key, feature) in [
-        ("CredentialSpec", "credential specs are"),
-        ("SELinuxContext", "SELinux contexts are"),
-        ("Seccomp", "seccomp profiles are"),
-        ("AppArmor", "AppArmor modes are"),
-        ("NoNewPrivileges", "no-new-privileges is"),
-    ] {
-        privileges.field(key)?.reject_if_set(feature)?;
     }
     Ok(())
 }

@@ -15,6 +15,7 @@ mod parse;
 mod placement;
 mod port_options;
 mod references;
+mod security;
 pub mod template;
 pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect};
 pub use defaults::{
@@ -27,6 +28,7 @@ pub use parse::{SpecError, parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use references::{HOST_NETWORK, target_path};
+pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};
@@ -166,6 +168,8 @@ pub struct ContainerSpec {
     pub cap_add: Vec<String>,
     /// Linux capabilities to drop.
     pub cap_drop: Vec<String>,
+    /// No-new-privileges, seccomp, AppArmor and SELinux settings.
+    pub security: SecurityOptions,
     /// Process resource limits.
     pub ulimits: Vec<Ulimit>,
     /// Adjustment of the out-of-memory score, from -1000 to 1000.

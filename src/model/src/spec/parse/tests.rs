@@ -166,16 +166,48 @@ fn unsupported_setting_is_rejected_with_its_path() {
         ("Networks", json!([{"Target": "net1"}])),
         ("TaskTemplate.ContainerSpec.Isolation", json!("hyperv")),
         ("TaskTemplate.ContainerSpec.Privileges.CredentialSpec", json!({"File": "x"})),
-        ("TaskTemplate.ContainerSpec.Privileges.SELinuxContext", json!({"Disable": true})),
-        ("TaskTemplate.ContainerSpec.Privileges.Seccomp", json!({"Mode": "unconfined"})),
-        ("TaskTemplate.ContainerSpec.Privileges.AppArmor", json!({"Mode": "disabled"})),
-        ("TaskTemplate.ContainerSpec.Privileges.NoNewPrivileges", json!(true)),
         ("TaskTemplate.Runtime", json!("plugin")),
         ("TaskTemplate.PluginSpec", json!({"Name": "x"})),
     ] {
         let error = parse(&spec_with(path, value)).unwrap_err();
         assert_eq!(error.field, path);
         assert!(error.reason.ends_with("not supported yet"), "{error}");
+    }
+}
+
+#[test]
+fn security_options_are_parsed() {
+    use crate::spec::{Seccomp, SecurityOptions, SelinuxLabel};
+    let parsed = |value| parse_valid("TaskTemplate.ContainerSpec.Privileges", value).task.container.security;
+    let defaults = json!({"Seccomp": {"Mode": "default"}, "AppArmor": {"Mode": "default"}, "SELinuxContext": null});
+    assert_eq!(parsed(defaults), SecurityOptions::default());
+    assert_eq!(parsed(json!({"Seccomp": {"Mode": "unconfined"}})).seccomp, Seccomp::Unconfined);
+    let all = json!({
+        "NoNewPrivileges": true, "Seccomp": {"Mode": "custom", "Profile": "eyB9"}, "AppArmor": {"Mode": "disabled"},
+        "SELinuxContext": {"Disable": false, "User": "", "Type": "svirt_t", "Level": "s0:c1"},
+    });
+    let expected = SecurityOptions {
+        no_new_privileges: true,
+        seccomp: Seccomp::Custom("{}".to_owned()),
+        apparmor_disabled: true,
+        selinux: SelinuxLabel { kind: Some("svirt_t".into()), level: Some("s0:c1".into()), ..Default::default() },
+    };
+    assert_eq!(parsed(all), expected);
+}
+
+#[test]
+fn invalid_security_option_is_rejected_with_its_path() {
+    for (value, field) in [
+        (json!({"Seccomp": {"Mode": "strict"}}), "Seccomp.Mode"),
+        (json!({"Seccomp": {"Mode": "custom"}}), "Seccomp.Profile"),
+        (json!({"Seccomp": {"Mode": "custom", "Profile": "{}"}}), "Seccomp.Profile"),
+        // The profile is the word "unconfined", which would turn the filter off in the engine.
+        (json!({"Seccomp": {"Mode": "custom", "Profile": "dW5jb25maW5lZA=="}}), "Seccomp.Profile"),
+        (json!({"Seccomp": {"Profile": "e30="}}), "Seccomp.Profile"),
+        (json!({"AppArmor": {"Mode": "my-profile"}}), "AppArmor.Mode"),
+    ] {
+        let path = "TaskTemplate.ContainerSpec.Privileges";
+        assert_eq!(parse(&spec_with(path, value)).unwrap_err().field, format!("{path}.{field}"));
     }
 }
 
