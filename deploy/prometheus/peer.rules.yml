@@ -1,4 +1,4 @@
-# Prometheus alerts for a peer cluster. Scrape GET /metrics on the dashboard address of every node.
+# Prometheus alerts for a peer cluster. scrape.yml has the job that collects these metrics.
 groups:
   - name: peer
     rules:

@@ -588,13 +588,8 @@ async fn removed_node_stops_and_cannot_rejoin() {
         })
         .await;
     cluster.wait_until(1, "two nodes are left", |core| core.query().nodes().len() == 2).await;
-    // The old certificate no longer gives access to the cluster.
-    if cluster.demo.restart(2).await.is_ok() {
-        let mut restarted_agent = cluster.demo.agents[2].take().unwrap();
-        let exit_reason =
-            timeout(REACTION_TIMEOUT, restarted_agent.wait_for_exit()).await.expect("the rejected agent should exit");
-        assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
-    }
+    let error = cluster.demo.restart(2).await.unwrap_err();
+    assert!(error.to_string().contains("its keys and state were erased"), "{error}");
     assert_eq!(cluster.query(1, |core| core.query().nodes().len()).await, 2);
     cluster.demo.shutdown().await;
 }

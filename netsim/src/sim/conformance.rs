@@ -143,7 +143,7 @@ impl DriverHarness {
     /// Makes node `by` reject all connections with `node`.
     pub fn ban(&mut self, by: usize, node: usize) {
         let banned = self.world.cluster.nodes[node].id;
-        self.world.cluster.nodes[by].banned.insert(banned);
+        self.world.cluster.nodes[by].banned.insert(banned, Vec::new());
         self.world.cluster.net.close_banned(&mut self.world.ctx, &self.world.cluster.nodes, by);
     }
 }

@@ -391,8 +391,9 @@ pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
         let mut others = cluster.nodes.iter().filter(|other| other.id != node.id && !other.gone).peekable();
         node.was_restored
             && others.peek().is_some()
-            && others
-                .all(|other| other.banned.contains(&node.id) && core.inspect().member_generation(other.id).is_none())
+            && others.all(|other| {
+                other.banned.contains_key(&node.id) && core.inspect().member_generation(other.id).is_none()
+            })
     };
     let Some((n, _)) = cluster.nodes.running_cores().find(is_stranded) else { return };
     ctx.log(Some(n), || "powered off: it was removed and has no member to contact".to_owned());
@@ -431,7 +432,7 @@ fn quorum_survives_without(cluster: &Cluster, node: usize, dead: &[usize]) -> bo
         // A node whose writes are rejected will be replaced. A removed node is already banned
         // by others (seed 234, profile one).
         .filter(|n| !cluster.nodes[*n].writes_rejected)
-        .filter(|n| !cluster.nodes.iter().any(|other| other.banned.contains(&cluster.nodes[*n].id)))
+        .filter(|n| !cluster.nodes.iter().any(|other| other.banned.contains_key(&cluster.nodes[*n].id)))
         .map(|n| cluster.nodes[n].id)
         .collect();
     let committed_has_majority =

@@ -174,7 +174,7 @@ impl Net {
         self.sent += 1;
         self.bytes += bytes.len() as u64;
         metrics::count(&mut self.traffic, &bytes);
-        if nodes[from].banned.contains(&nodes[to].id) {
+        if nodes[from].banned.contains_key(&nodes[to].id) {
             return;
         }
         match &mut self.link(from, to).state {
@@ -203,7 +203,7 @@ impl Net {
     }
 
     /// Completes or retries a handshake. Returns an event for the core of `from` if the peer
-    /// rejected it as removed.
+    /// responded with the removal record of `from`.
     pub fn finish_dial(
         &mut self,
         ctx: &mut Context,
@@ -217,7 +217,7 @@ impl Net {
             return None;
         }
         let (local_id, peer_id) = (nodes[from].id, nodes[to].id);
-        let refused = nodes[to].banned.contains(&local_id) || nodes[from].banned.contains(&peer_id);
+        let refused = nodes[to].banned.contains_key(&local_id) || nodes[from].banned.contains_key(&peer_id);
         let reachable = nodes[to].core.is_some() && !self.is_cut_any(from, to) && nodes[to].paused_until <= ctx.now;
         if !reachable || refused {
             let until = began + HANDSHAKE_TIMEOUT_US;
@@ -228,10 +228,10 @@ impl Net {
                 return None;
             }
             self.link(from, to).state = LinkState::Idle;
-            if reachable && nodes[to].banned.contains(&local_id) {
+            if reachable && let Some(record) = nodes[to].banned.get(&local_id) {
                 ctx.log(Some(from), || format!("n{to} rejected the connection: this node was removed"));
                 ctx.coverage.hit("a removed node had its connection rejected");
-                return Some(Event::RejectedAsRemoved { by: peer_id });
+                return Some(Event::RemovalRecord { from: peer_id, bytes: record.clone() });
             }
             return None;
         }
@@ -412,7 +412,7 @@ impl Net {
     /// Closes the links from `node` to the nodes that it has banned.
     pub fn close_banned(&mut self, ctx: &mut Context, nodes: &Nodes, node: usize) {
         for other in 0..nodes.len() {
-            if !nodes[node].banned.contains(&nodes[other].id) {
+            if !nodes[node].banned.contains_key(&nodes[other].id) {
                 continue;
             }
             let link = self.link(node, other);

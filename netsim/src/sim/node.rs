@@ -15,7 +15,7 @@ use peer_core::Core;
 use peer_core::io::{Event, FirstBoot};
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
 /// A node that handles more events than this in one second is in a busy loop (violation `storm`).
@@ -46,8 +46,8 @@ pub struct Node {
     pub router: Router,
     /// The node's containers that are not tasks.
     pub standalone: Standalone,
-    /// The nodes whose connections this node rejects.
-    pub banned: BTreeSet<NodeId>,
+    /// The nodes whose connections this node rejects, each with its removal record.
+    pub banned: BTreeMap<NodeId, Vec<u8>>,
     /// The settings for the agent's first boot on this machine.
     pub first_boot: Option<FirstBoot>,
     /// The process is frozen until this time.
@@ -102,7 +102,7 @@ impl Node {
             mesh: Mesh::default(),
             router: Router::new(plan, index),
             standalone: Standalone::default(),
-            banned: BTreeSet::new(),
+            banned: BTreeMap::new(),
             first_boot: None,
             paused_until: 0,
             slow_until: 0,

@@ -121,7 +121,7 @@ impl World {
             }
             SimEvent::Deliver { from, to, generation, bytes } => {
                 let (sender, receiver) = (&nodes[from], &nodes[to]);
-                if receiver.generation == generation && !sender.gone && !receiver.banned.contains(&sender.id) {
+                if receiver.generation == generation && !sender.gone && !receiver.banned.contains_key(&sender.id) {
                     let event = Event::Message { from: sender.id, bytes };
                     cluster.dispatch(ctx, to, event);
                 }

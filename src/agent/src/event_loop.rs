@@ -86,7 +86,7 @@ pub struct EventLoop {
     next_request: u64,
     exit_reason: Option<ExitReason>,
     removed: bool,
-    /// Whether this agent received a request to remove its own node.
+    /// Whether this agent accepted a request to remove its own node.
     leaving: bool,
     /// True during the first start, until the first write is durable.
     bootstrapping: bool,
@@ -162,10 +162,17 @@ impl EventLoop {
         if let Some(router) = self.drivers.router.as_ref().filter(|_| self.removed) {
             router.uninstall().await;
         }
-        stop.cancel();
         if self.removed {
             self.drivers.mesh.uninstall().await;
+            // The data directory is erased last. After a crash before this point, the next start
+            // finds the removal in the state and repeats the cleanup. The API closes afterwards,
+            // which signals to `peer leave` that the cleanup is complete.
+            drop(self.drivers.disk);
+            if let Err(error) = self.drivers.dir.leave_cluster() {
+                tracing::error!(%error, "cannot erase this node's keys and state: delete the data directory");
+            }
         }
+        stop.cancel();
         tracing::debug!(dir = %self.drivers.dir.path().display(), "stopped");
         self.exit_reason.unwrap_or(ExitReason::Stopped)
     }
@@ -221,13 +228,8 @@ impl EventLoop {
             NetEvent::LinkLost { node } => self.handle_event(Event::LinkLost { node }),
             NetEvent::PortClosed { node } => self.handle_event(Event::AgentStopped { node }),
             NetEvent::Tunnel { from, send, recv } => self.dispatch_stream(from, send, recv),
-            NetEvent::Rejected { by, removed: true, reason } => {
-                tracing::warn!(%by, "a peer rejected this node as removed from the cluster: {reason}");
-                self.handle_event(Event::RejectedAsRemoved { by });
-            }
-            NetEvent::Rejected { by, removed: false, reason } => {
-                tracing::warn!(%by, reason, "a peer rejected the connection")
-            }
+            NetEvent::Rejected { by, reason } => tracing::warn!(%by, reason, "a peer rejected the connection"),
+            NetEvent::RemovalRecord { from, bytes } => self.handle_event(Event::RemovalRecord { from, bytes }),
         }
     }
 
@@ -258,8 +260,14 @@ impl EventLoop {
                 let id = RequestId(self.next_request);
                 self.replies.insert(id, (reply, span.clone()));
                 self.observers.metrics.start_request(id);
-                self.leaving |= matches!(request, Request::RemoveNode { id, .. } if id == self.identity.node());
+                let removes_this_node = match request {
+                    Request::RemoveNode { id, .. } => id == self.identity.node(),
+                    _ => request == Request::Leave,
+                };
+                self.leaving |= removes_this_node && !self.removed;
                 span.in_scope(|| self.handle_event(Event::Request { id, request }));
+                // The core reports the removal at once, unless it rejects the request.
+                self.leaving &= self.removed;
             }
         }
     }
@@ -304,7 +312,7 @@ impl EventLoop {
                         let _ = reply_sender.send(reply);
                     }
                 }
-                Effect::Ban(nodes) => self.drivers.net.ban(&nodes),
+                Effect::Ban(nodes) => self.drivers.net.ban(nodes),
                 Effect::Notice(notice) => self.log_notice(notice),
                 Effect::Stopped => {
                     self.exit_reason = Some(match (self.removed, self.leaving) {
@@ -365,10 +373,12 @@ impl EventLoop {
             Notice::Removed => {
                 self.removed = true;
                 if self.leaving {
-                    return tracing::info!("this node is leaving the cluster: its containers are stopped");
+                    return tracing::info!(
+                        "this node is leaving the cluster: stopping its containers and erasing its keys and state"
+                    );
                 }
                 tracing::error!(
-                    "this node was removed from the cluster: its containers are stopped; to join again it needs a fresh data directory"
+                    "this node was removed from the cluster: stopping its containers and erasing its keys and state"
                 );
             }
             Notice::Warning(text) => tracing::warn!("{text}"),

@@ -41,6 +41,7 @@ use peer_core::io::{Boot, Request};
 use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{DashboardServer, DashboardSources, MetricsRecorder, NoticeCounters};
 use peer_engine::{AnyEngine, Bridges};
+use peer_identity::metrics_token::MetricsKey;
 use peer_identity::secret_cipher::SecretCipher;
 use peer_identity::token::same_secret;
 use peer_identity::{DataDir, Identity, random};
@@ -51,7 +52,7 @@ use peer_model::record::Term;
 use peer_runtime::clock::Clock;
 use peer_storage::Disk;
 use peer_transport::{JoinAttempt, JoinRejection, JoinService, Net, NetConfig, NetError, NetEvent};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -102,7 +103,7 @@ pub struct StartError {
     pub hint: &'static str,
 }
 
-/// The reason an agent exited.
+/// The reason an agent exited. Unless it was stopped, it has erased the node's keys and state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {
     /// The agent was stopped. The node is still a cluster member.
@@ -213,8 +214,8 @@ impl Agent {
 
         let (commands, command_queue) = mpsc::channel(MAX_COMMANDS);
         let handle = AgentHandle::new(commands);
-        let removed_nodes = core.query().removed_nodes();
-        let (net, net_events) = start_net(&config, &identity, removed_nodes, &handle).await?;
+        let removed_nodes = core.query().removal_records();
+        let (net, net_events) = start_net(&config, &identity, &removed_nodes, &handle).await?;
         let (stop_on_error, net_on_error) = (stop_unless_started.disarm(), net.clone());
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
@@ -244,6 +245,7 @@ impl Agent {
                 mesh: mesh.clone(),
                 node_stats: node_stats.clone(),
                 routers: Arc::new(probes.clone()),
+                metrics_key: MetricsKey::new(&identity.pem().ca_key),
             };
             let dashboard = serve_dashboard(config.dashboard, &dir, sources, stop.clone()).await?;
             let dashboard_url = dashboard.map(|dashboard| dashboard.link(addr.ip()));
@@ -364,7 +366,7 @@ async fn serve_api(config: &AgentConfig, api: Arc<Api>) -> anyhow::Result<()> {
 async fn start_net(
     config: &AgentConfig,
     identity: &Arc<Identity>,
-    removed: &BTreeSet<NodeId>,
+    removed: &BTreeMap<NodeId, Vec<u8>>,
     handle: &AgentHandle,
 ) -> Result<(Net, mpsc::Receiver<NetEvent>), NetError> {
     let deadline = Instant::now() + PORT_BIND_TIMEOUT;
@@ -393,6 +395,7 @@ fn api_dependencies(
     let (signer, issuer) = (identity.clone(), identity.clone());
     peer_api::ApiDependencies {
         token: Arc::new(move |secret| signer.token(secret).map_or_else(|_| String::new(), |t| t.to_string())),
+        metrics_key: MetricsKey::new(&identity.pem().ca_key),
         new_secret: Arc::new(random::secret),
         ca: identity.pem().ca.as_str().into(),
         secret_cipher: cipher,

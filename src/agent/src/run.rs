@@ -173,7 +173,8 @@ async fn run_with_standby(
             if exit_reason == ExitReason::Stopped {
                 return Ok(exit_reason);
             }
-            DataDir::open(&config.data_dir)?.remove_identity()?;
+            let is_erased = !DataDir::open(&config.data_dir)?.is_member();
+            anyhow::ensure!(is_erased, "cannot return to standby: this node's keys and state were not erased");
             if config.join.is_some() {
                 // `--join` ties this node to one cluster, so it does not return to standby.
                 return Ok(exit_reason);
@@ -245,6 +246,7 @@ async fn become_member(
     engine: &AnyEngine,
     api_socket: &Arc<ModeSwitch>,
 ) -> anyhow::Result<Agent> {
+    DataDir::open(&config.data_dir)?.allow_new_membership()?;
     let mut config = save_overrides(&params, config)?;
     // These settings are part of the cluster's state, so they are not saved with the overrides.
     config.network = NetworkSettingsChange {

@@ -125,9 +125,8 @@ async fn interrupted_first_start_is_repeated() {
 async fn self_removal_exits_as_left() {
     let dir = tempfile::tempdir().unwrap();
     let mut agent = start(&config(dir.path())).await.unwrap();
-    let request = Request::RemoveNode { id: agent.node, force: true };
     // The agent may exit before it replies.
-    let _ = agent.handle.request(request).await;
+    let _ = agent.handle.request(Request::Leave).await;
     let exit_reason = tokio::time::timeout(Duration::from_secs(40), agent.wait_for_exit()).await;
     assert_eq!(exit_reason.expect("the agent must exit"), ExitReason::Left);
 }

@@ -50,6 +50,7 @@ pub use backend::{Snapshot, SnapshotScope};
 pub use mode_switch::ModeSwitch;
 use passthrough::EngineProxy;
 use peer_engine::Bridges;
+use peer_identity::metrics_token::MetricsKey;
 use peer_identity::secret_cipher::SecretCipher;
 use peer_mesh::DataPlane;
 pub use response::{ApiError, ApiResult, ok};
@@ -86,7 +87,9 @@ pub type ClientCertIssuer = Arc<dyn Fn(&str, u64) -> anyhow::Result<(String, Str
 pub struct ApiDependencies {
     /// Builds the join token from the cluster's join secret.
     pub token: Arc<dyn Fn(&str) -> String + Send + Sync>,
-    /// Generates a random join secret.
+    /// Derives the metrics token from the cluster's salt.
+    pub metrics_key: MetricsKey,
+    /// Generates a random join secret or salt.
     pub new_secret: Arc<dyn Fn() -> Result<String, peer_identity::random::RandomError> + Send + Sync>,
     /// The cluster's CA certificate, in PEM.
     pub ca: Arc<str>,

@@ -136,6 +136,8 @@ async fn route(api: &Api, method: &str, segments: &[&str], call: &ParsedRequest)
         ("POST", ["peer", "network", "settings"]) => cluster_network::update_settings(api, call).await,
         ("GET", ["peer", "token"]) => peer::token(api).await,
         ("POST", ["peer", "token", "rotate"]) => peer::rotate_token(api).await,
+        ("GET", ["peer", "metrics", "token"]) => peer::metrics_token(api).await,
+        ("POST", ["peer", "metrics", "token", "rotate"]) => peer::rotate_metrics_token(api).await,
         ("GET", ["peer", "services", service, "history"]) => peer::history(api, service).await,
         ("POST", ["peer", "services", service, "rollback"]) => peer::rollback(api, service, call).await,
         ("POST", ["peer", "secrets", reference, "renew"]) => {

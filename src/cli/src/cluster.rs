@@ -15,9 +15,10 @@ const TOKEN_EXAMPLES: &str = "\
 Examples:
   peer token                              print the command that adds a node
   TOKEN=$(sudo peer token -q)             print only the token
-  peer token --rotate                     replace the token with a new one";
+  peer token --rotate                     replace the token with a new one
+  peer token --metrics -q > FILE          save the read-only token for Prometheus";
 
-/// Show or rotate the join token
+/// Show or rotate the join token or the metrics token
 #[derive(Debug, Args)]
 #[command(after_help = TOKEN_EXAMPLES)]
 pub struct TokenArgs {
@@ -27,6 +28,9 @@ pub struct TokenArgs {
     /// Rotate the token; nodes that have already joined are not affected
     #[arg(long)]
     rotate: bool,
+    /// Select the token that reads /metrics on every node and grants nothing else
+    #[arg(long)]
+    metrics: bool,
 }
 
 const STATUS_EXAMPLES: &str = "\
@@ -97,15 +101,23 @@ pub async fn dashboard(client: &Client, console: &mut Console) -> Result<(), Cli
 
 /// Runs `peer token`.
 pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let path = if args.metrics { "/peer/metrics/token" } else { "/peer/token" };
     let token = if args.rotate {
-        let response: RotateTokenResponse = client.post_empty("/peer/token/rotate").await?;
+        let response: RotateTokenResponse = client.post_empty(&format!("{path}/rotate")).await?;
         console.print_warnings(&response.warnings);
         response.token
     } else {
-        client.get::<TokenResponse>("/peer/token").await?.token
+        client.get::<TokenResponse>(path).await?.token
     };
     if args.quiet {
         return console.line(&token);
+    }
+    if args.metrics {
+        if args.rotate {
+            console.line("The metrics token was rotated. The old token is no longer valid.\n")?;
+        }
+        return console
+            .line(&format!("To read /metrics on any node, send this header:\n\n    Authorization: Bearer {token}\n"));
     }
     let status: ClusterStatus = client.get("/peer/status").await?;
     let addr = match status.node.addr.as_str() {
@@ -337,9 +349,9 @@ mod tests {
             _ => (200, sample_status()),
         });
         let (mut console, out, _) = console(false);
-        token(&TokenArgs { quiet: true, rotate: false }, &agent.client(), &mut console).await.unwrap();
+        token(&TokenArgs { quiet: true, rotate: false, metrics: false }, &agent.client(), &mut console).await.unwrap();
         assert_eq!(out.text(), "PEERTKN-1-a-b\n");
-        token(&TokenArgs { quiet: false, rotate: true }, &agent.client(), &mut console).await.unwrap();
+        token(&TokenArgs { quiet: false, rotate: true, metrics: false }, &agent.client(), &mut console).await.unwrap();
         assert!(out.text().contains("    peer start --join 10.0.0.1:7373 --token PEERTKN-1-a-c\n"));
     }
 

@@ -1,6 +1,6 @@
 //! `peer leave`: drains the local node and removes it from the cluster.
 //!
-//! The agent then exits or returns to standby.
+//! The agent then erases the node's keys and state, and exits or returns to standby.
 
 use super::client::{ApiError, ApiResult, Client, with_query};
 use super::console::Console;
@@ -20,6 +20,9 @@ Examples:
   peer leave --force                      leave immediately, even as the last node";
 
 /// Remove this node from the cluster
+///
+/// The agent stops the node's tasks and erases its keys and its copy of the cluster state. Volumes
+/// are kept.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct LeaveArgs {
@@ -50,14 +53,26 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
         ))
         .hint("to leave anyway: peer leave --force"));
     }
-    if !args.force {
+    let removal = if args.force {
+        client.post_empty::<UpdateResponse>("/swarm/leave?force=1").await
+    } else {
+        check_quorum(&status)?;
         drain(id, name, args, client, console).await?;
-    }
-    let removal = client.delete::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")])).await;
+        // Unlike the request above, this one fails if the node has become the last node meanwhile.
+        client.delete::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")])).await
+    };
     let unconfirmed = match removal {
         Ok(response) => {
-            console.print_warnings(&response.warnings);
+            if response.warnings.is_pending() {
+                console.warn(&format!(
+                    "the other nodes have not confirmed the removal; if they still list this node, run on one of them: peer node rm {name}"
+                ));
+            }
             None
+        }
+        // An agent that still responds has refused the removal.
+        Err(error @ ApiError::Rejected { .. }) if client.get_text("/peer/status").await.is_ok() => {
+            return Err(error.into());
         }
         // The agent may have exited before it could respond.
         Err(error @ (ApiError::Unreachable { sent: true, .. } | ApiError::Rejected { status: 503, .. })) => Some(error),
@@ -76,10 +91,21 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
     console.line(&format!("Node {name} left the cluster."))?;
     console.note(match (agent_state, is_last_node) {
         (AgentState::OnStandby, _) => "The agent is now on standby. Use docker swarm join or docker swarm init to make it a cluster member again.",
-        (_, true) => "To create a new cluster on this machine: peer start --data-dir DIR, with an empty DIR.",
-        (_, false) => "To rejoin: peer start --join HOST --token TOKEN --data-dir DIR, with an empty DIR.\nRun `peer token` on another node to get HOST and TOKEN.\nThe old data directory belongs to the removed node and can be deleted.",
+        (_, true) => "To create a new cluster on this machine, delete the file left-cluster in the data directory and run: peer start",
+        (_, false) => "To rejoin, delete the file left-cluster in the data directory and run: peer start --join HOST --token TOKEN\nRun `peer token` on another node to get HOST and TOKEN.",
     });
     Ok(())
+}
+
+/// Fails without a quorum, because no leader can then move the node's tasks. A node that has just
+/// joined lists no voters yet, and passes.
+fn check_quorum(status: &ClusterStatus) -> Result<(), CliError> {
+    if status.quorum || status.voters.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::new(format!("cannot drain {}: the cluster has no quorum", status.node.hostname)).hint(
+        "start the voters that `peer status` lists as down; if they are permanently lost, run: peer cluster recover",
+    ))
 }
 
 /// Returns the agent's status once it has discovered its cluster, or after [`DISCOVERY_TIMEOUT`].
@@ -153,6 +179,9 @@ async fn wait_until_drained(
         if remaining == 0 {
             return Ok(true);
         }
+        if last_change.elapsed() >= STUCK_AFTER {
+            check_quorum(&client.get("/peer/status").await?)?;
+        }
         if !explained && last_change.elapsed() >= STUCK_AFTER {
             explained = true;
             let reasons = pending_reasons(client).await?;
@@ -225,6 +254,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn leave_without_quorum_fails_at_once() {
+        let agent = FakeAgent::start(|request| match request.path.as_str() {
+            "/peer/status" => (200, json!({ "Nodes": { "Total": 3 }, "Voters": [{ "ID": "n2" }], "Quorum": false })),
+            _ => (503, json!({ "message": "too few voters" })),
+        });
+        let (mut console, _, _) = console(false);
+        let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
+        assert!(error.message().ends_with("the cluster has no quorum"), "{error}");
+        let error = leave(&args(true), &agent.client(), &mut console).await.unwrap_err();
+        assert!(error.message().contains("too few voters"), "{error}");
+        let status = "GET /peer/status";
+        assert_eq!(agent.requests(), [status, status, "POST /swarm/leave?force=1", status]);
+    }
+
+    #[tokio::test]
     async fn standby_agent_is_recognized_by_error_code() {
         let agent = FakeAgent::start(|_| error_response(503, ErrorBody::new(ErrorCode::Standby, "any text")));
         assert_eq!(wait_for_exit(&agent.client()).await, AgentState::OnStandby);
@@ -290,7 +334,7 @@ mod tests {
         };
         let (result, ()) = tokio::join!(leave(&args, &client, &mut console), agent_exit);
         result.unwrap();
-        assert!(err.text().contains("peer start --join HOST --token TOKEN --data-dir DIR"), "{}", err.text());
+        assert!(err.text().contains("peer start --join HOST --token TOKEN"), "{}", err.text());
         assert_eq!(
             out.text(),
             "draining: 1 task remaining\ndraining: 0 tasks remaining\nNode node1 left the cluster.\n"

@@ -102,6 +102,9 @@ impl Core {
         };
         // The voter set may change only after a leader has caught up with a majority of the voters.
         core.cluster.lease.forbid_changes();
+        if boot.durable.contains_key(disk::MEMBERSHIP_ENDED) {
+            core.end_membership(now);
+        }
         core.start(generation, durable, members, boot.first_boot, permits, now);
         Ok(core)
     }

@@ -14,6 +14,8 @@ pub const LEASE: &[u8] = b"lease";
 pub const PROMISE_FLOOR: &[u8] = b"promise-floor";
 /// The member table.
 pub const MEMBERS: &[u8] = b"members";
+/// Present if a member has sent this node its removal record.
+pub const MEMBERSHIP_ENDED: &[u8] = b"membership-ended";
 /// The expiry times of the run permits of the local tasks.
 pub const PERMITS: &[u8] = b"permits";
 

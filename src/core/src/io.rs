@@ -129,11 +129,13 @@ pub enum Event {
         /// The member whose agent is stopped.
         node: NodeId,
     },
-    /// A member rejected a connection because this node was removed from the cluster. The member no
-    /// longer exchanges messages with this node, so the removal record may never arrive.
-    RejectedAsRemoved {
-        /// The member, authenticated by the connection.
-        by: NodeId,
+    /// A member has banned this node and sent the record from its [`Effect::Ban`]. That member no
+    /// longer replicates records to this node.
+    RemovalRecord {
+        /// The sender, authenticated by the connection.
+        from: NodeId,
+        /// The encoded record.
+        bytes: Vec<u8>,
     },
     /// The time returned by [`super::Core::deadline`] has been reached.
     Wake,
@@ -240,8 +242,9 @@ pub enum Effect {
         /// The result.
         reply: Reply,
     },
-    /// Closes the connections to these nodes and rejects all future ones.
-    Ban(BTreeSet<NodeId>),
+    /// Closes the connections to these nodes and rejects all future ones. Each node comes with its
+    /// encoded removal record, which the driver sends to that node when the node connects.
+    Ban(BTreeMap<NodeId, Vec<u8>>),
     /// Reports something to the operator.
     Notice(Notice),
     /// The graceful shutdown is complete, and the agent can exit.
@@ -388,17 +391,24 @@ pub enum Request {
         /// The object to remove.
         id: ObjectId,
     },
-    /// Removes a node from the cluster permanently.
+    /// Removes a node from the cluster permanently. Fails for the last node.
     RemoveNode {
         /// The node to remove.
         id: NodeId,
         /// Allows removing a node that is not down.
         force: bool,
     },
+    /// Removes this node from the cluster permanently. If it is the last node, the cluster ends.
+    Leave,
     /// Replaces the join secret, which invalidates the old join token.
     RotateToken {
         /// The new secret.
         secret: String,
+    },
+    /// Replaces the salt of the metrics token, which invalidates the old token.
+    RotateMetricsToken {
+        /// The new salt.
+        salt: String,
     },
     /// Sets how many finished tasks each slot keeps.
     SetTaskHistoryLimit {

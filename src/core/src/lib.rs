@@ -152,11 +152,7 @@ impl Core {
             Event::Message { from, bytes } => self.receive(from, &bytes, now),
             Event::LinkLost { node } => self.cluster.members.detector.hint_unreachable(node, now.mono),
             Event::AgentStopped { node } => self.leader.record_agent_missing(node, now.mono),
-            Event::RejectedAsRemoved { by } => {
-                if self.cluster.members.record_rejection(by) {
-                    self.end_membership(now);
-                }
-            }
+            Event::RemovalRecord { from, bytes } => self.receive_removal(from, &bytes, now),
             Event::Wake => {}
             Event::Persisted(id) => self.outbox.persisted(id),
             Event::PersistFailed { id, reason } => {
@@ -220,7 +216,7 @@ impl Core {
                 break;
             }
         }
-        self.cluster.members.ban_removed(&mut self.outbox);
+        self.cluster.members.ban_removed(&self.cluster.store, &mut self.outbox);
     }
 
     /// Runs steps 1 to 5 of [`Core::run_to_fixpoint`]. Returns true if any queue had an output.
@@ -341,6 +337,18 @@ impl Core {
                 self.dispatch(from, message, now);
             }
             Err(error) => self.outbox.warn(format!("dropped a message from node {from}: {error}")),
+        }
+    }
+
+    /// Ends the membership if `bytes` is this node's removal record.
+    fn receive_removal(&mut self, from: NodeId, bytes: &[u8], now: Now) {
+        if !self.cluster.accept_removal_record(from, bytes) {
+            return self.outbox.warn(format!("ignored an invalid removal record from node {from}"));
+        }
+        if !self.cluster.members.is_removed(self.cluster.me()) {
+            // The store accepts the records of a log only in order, so it cannot hold this one.
+            self.outbox.persist(vec![disk::put(disk::MEMBERSHIP_ENDED, &true)]);
+            self.end_membership(now);
         }
     }
 
@@ -628,6 +636,7 @@ impl Core {
                 }
             }
             Key::TaskHistoryLimit => leader.schedule_full_plan(),
+            Key::MetricsSalt => {}
             Key::Cluster | Key::NetworkSettings => {
                 routes.networks_changed();
                 leader.schedule_plan([]);

@@ -124,6 +124,14 @@ pub enum RequestError {
         /// The node's hostname.
         hostname: String,
     },
+    /// The cluster's only node can leave, but cannot be removed.
+    #[error(
+        "node {hostname} is the last node and can't be removed: to delete the cluster with all its services and secrets, run `peer leave --force` on it"
+    )]
+    LastNode {
+        /// The node's hostname.
+        hostname: String,
+    },
     /// The task history limit is too high. The text uses Docker's limit, which includes the running
     /// task.
     #[error("the task history limit cannot exceed {} tasks per replica", limits::MAX_TASK_HISTORY + 1)]
@@ -143,7 +151,7 @@ pub enum RequestError {
         voters: usize,
     },
     /// This node is no longer a member.
-    #[error("this node was removed from the cluster: start it with a fresh data directory and --join")]
+    #[error("this node was removed from the cluster: use another node")]
     NodeRemoved,
     /// This node has joined but does not have the cluster's settings yet.
     #[error("the cluster's settings have not reached this node yet: try again")]
@@ -208,6 +216,7 @@ impl RequestError {
             | Self::LabelsTooLarge { .. }
             | Self::RecordTooLarge { .. }
             | Self::NodeNotDown { .. }
+            | Self::LastNode { .. }
             | Self::TaskHistoryTooLong
             | Self::NothingToRecover => ErrorCode::InvalidArgument,
             Self::QuorumAtRisk { .. }

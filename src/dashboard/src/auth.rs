@@ -30,6 +30,15 @@ impl Authorizer {
         }
     }
 
+    /// Authorizes a scrape: any permitted read, or a request with `metrics_token`.
+    pub fn authorize_metrics(&self, headers: &HeaderMap, metrics_token: Option<&str>) -> Result<(), ApiError> {
+        if metrics_token.is_some_and(|token| has_token(headers, token)) {
+            return Ok(());
+        }
+        let text = "the metrics token is missing or wrong: send the token that `peer token --metrics` prints";
+        self.authorize_read(headers).map_err(|_| ApiError::new(StatusCode::UNAUTHORIZED, text))
+    }
+
     /// Authorizes a change, or a read of sensitive data. The token is always required.
     pub fn require_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         self.check_token(headers)?.ok_or_else(|| unauthorized("for this operation"))
@@ -38,13 +47,16 @@ impl Authorizer {
     /// Returns `None` if the request has no token. A wrong token is an error even if no token is
     /// required.
     fn check_token(&self, headers: &HeaderMap) -> Result<Option<()>, ApiError> {
-        let Some(sent) = headers.get(AUTHORIZATION) else { return Ok(None) };
-        let sent = sent.to_str().ok().and_then(|text| text.strip_prefix("Bearer "));
-        match sent {
-            Some(sent) if same_secret(sent.trim(), &self.token) => Ok(Some(())),
-            _ => Err(unauthorized("and the one provided is wrong")),
+        if !headers.contains_key(AUTHORIZATION) {
+            return Ok(None);
         }
+        if has_token(headers, &self.token) { Ok(Some(())) } else { Err(unauthorized("and the one provided is wrong")) }
     }
+}
+
+fn has_token(headers: &HeaderMap, token: &str) -> bool {
+    let sent = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    sent.is_some_and(|sent| same_secret(sent.trim(), token))
 }
 
 fn unauthorized(detail: &str) -> ApiError {

@@ -4,7 +4,7 @@
 //! On a loopback address, reading needs no token. On any other address it needs the dashboard
 //! token. Changes always need the token, because permission to change a service is equivalent to
 //! root on every node. Reads without a token never include a spec's environment, so they reveal no
-//! secrets.
+//! secrets. `/metrics` also accepts the cluster's metrics token, which grants nothing else.
 //!
 //! - `auth` enforces these rules.
 //! - `snapshot` and `stream` send the cluster state to the web UI in `assets/`. `details` serves
@@ -44,6 +44,7 @@ use peer_api::events::EventLog;
 use peer_api::logs::LogSource;
 use peer_api::network_probe::Routers;
 use peer_api::request_id;
+use peer_identity::metrics_token::MetricsKey;
 use peer_mesh::DataPlane;
 use peer_runtime::accept_loop;
 use peer_runtime::conn_limit::ConnectionLimiter;
@@ -99,6 +100,8 @@ pub struct DashboardSources {
     pub node_stats: NodeStats,
     /// Reads the counters of this node's router.
     pub routers: Arc<dyn Routers>,
+    /// Derives the token that Prometheus sends.
+    pub metrics_key: MetricsKey,
 }
 
 struct DashboardState {
@@ -111,6 +114,7 @@ struct DashboardState {
     routers: Arc<dyn Routers>,
     broadcaster: Broadcaster,
     authorizer: Authorizer,
+    metrics_key: MetricsKey,
 }
 
 /// Binds `addr` and serves in the background until `stop` is cancelled. Actions require `token`; on
@@ -127,7 +131,7 @@ pub async fn serve(
     let listener =
         TcpListener::bind(addr).await.with_context(|| format!("--dashboard {addr}: cannot listen on this address"))?;
     let addr = listener.local_addr()?;
-    let DashboardSources { agent, counters, recorder, events, logs, mesh, node_stats, routers } = sources;
+    let DashboardSources { agent, counters, recorder, events, logs, mesh, node_stats, routers, metrics_key } = sources;
     let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());
     let authorizer = Authorizer::new(addr, token.clone());
     let state = Arc::new(DashboardState {
@@ -140,6 +144,7 @@ pub async fn serve(
         routers,
         broadcaster,
         authorizer,
+        metrics_key,
     });
     let router = Router::new()
         .route("/", get(|| asset("text/html; charset=utf-8", include_str!("assets/index.html"))))

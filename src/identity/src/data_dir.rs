@@ -28,6 +28,11 @@ const LOCK: &str = "lock";
 /// Marker file that exists while the identity is being removed. [`DataDir::open`] resumes the
 /// removal.
 const REMOVAL_MARKER: &str = "forgetting";
+/// The former identity file of a node that has left its cluster or was removed. It holds no key.
+/// While it exists without an identity, the directory cannot be used to create or join a cluster.
+const LEFT: &str = "left-cluster";
+/// The files that belong to a membership, except for [`IDENTITY`].
+const MEMBER_FILES: [&str; 8] = [CA_KEY, KEY, STATE, CA, CERT, BOOTSTRAP, ADDR, MEMBER];
 /// The agent's bootstrap file. Removed with the identity.
 pub const BOOTSTRAP: &str = "first.bin";
 /// The saved advertised address. Removed with the identity.
@@ -88,6 +93,12 @@ pub enum DataDirError {
         /// The missing file.
         path: PathBuf,
     },
+    /// The node has left its cluster, and the operator has not allowed a new membership.
+    #[error("this node has left its cluster or was removed, and its keys and state were erased: to create or join a cluster, delete {} and start the agent again", marker.display())]
+    Left {
+        /// The file that records this.
+        marker: PathBuf,
+    },
     /// The state file exists, but the identity file is missing.
     #[error("{} holds a node's state, but {IDENTITY} is missing: restore it, or start with an empty directory", dir.display())]
     LostIdentity {
@@ -119,7 +130,7 @@ struct IdentityFile {
 
 impl DataDir {
     /// Creates the directory if needed, locks it, and completes an interrupted
-    /// [`Self::remove_identity`].
+    /// [`Self::remove_identity`] or [`Self::leave_cluster`].
     pub fn open(path: impl AsRef<Path>) -> Result<Self, DataDirError> {
         let path = path.as_ref().to_owned();
         create_private_dir(&path)?;
@@ -127,6 +138,9 @@ impl DataDir {
         let dir = Self { path, _lock: lock };
         if dir.read_private(REMOVAL_MARKER)?.is_some() {
             dir.remove_identity()?;
+        }
+        if dir.has_left() {
+            dir.remove_member_files()?;
         }
         Ok(dir)
     }
@@ -148,8 +162,11 @@ impl DataDir {
     }
 
     /// Loads the identity. Returns `None` if the directory has neither an identity nor a state
-    /// file.
+    /// file. Fails after [`Self::leave_cluster`], until [`Self::allow_new_membership`].
     pub fn load(&self) -> Result<Option<Identity>, DataDirError> {
+        if self.has_left() {
+            return Err(DataDirError::Left { marker: self.path.join(LEFT) });
+        }
         let Some(text) = self.read_if_exists(IDENTITY)? else {
             let has_state = self.state_path().exists();
             return if has_state { Err(DataDirError::LostIdentity { dir: self.path.clone() }) } else { Ok(None) };
@@ -181,8 +198,38 @@ impl DataDir {
     /// interrupted, the next [`Self::open`] completes it.
     pub fn remove_identity(&self) -> Result<(), DataDirError> {
         self.write_private(REMOVAL_MARKER, &[])?;
-        let files = [IDENTITY, CA, CA_KEY, CERT, KEY, STATE, BOOTSTRAP, ADDR, MEMBER, REMOVAL_MARKER];
-        files.into_iter().try_for_each(|name| self.remove_private(name))
+        self.remove_private(IDENTITY)?;
+        self.remove_member_files()?;
+        self.remove_private(REMOVAL_MARKER)
+    }
+
+    /// Erases the keys and the state of a node that has left its cluster or was removed.
+    ///
+    /// One rename ends the membership, so this is atomic and needs no free disk space. If the rest
+    /// is interrupted, the next [`Self::open`] completes it.
+    pub fn leave_cluster(&self) -> Result<(), DataDirError> {
+        let renamed = fs::rename(self.path.join(IDENTITY), self.path.join(LEFT));
+        renamed.and_then(|()| sync_dir(&self.path)).map_err(|e| self.io(IDENTITY, e))?;
+        self.remove_member_files()
+    }
+
+    /// Lets a node that has left a cluster create or join one. Call this only on an operator's
+    /// explicit request, because a service manager repeats the options of the first start.
+    pub fn allow_new_membership(&self) -> Result<(), DataDirError> {
+        self.remove_private(LEFT)
+    }
+
+    fn has_left(&self) -> bool {
+        !self.is_member() && self.path.join(LEFT).exists()
+    }
+
+    /// Removes [`MEMBER_FILES`], and the temporary copies that interrupted writes have left.
+    fn remove_member_files(&self) -> Result<(), DataDirError> {
+        for name in MEMBER_FILES {
+            self.remove_private(name)?;
+            self.remove_private(&format!("{name}.new"))?;
+        }
+        Ok(())
     }
 
     /// Returns the directory's path.
@@ -485,6 +532,24 @@ mod tests {
         fs::write(root.path().join("theirs"), b"x").unwrap();
         DataDir::open(root.path()).unwrap();
         assert_eq!(mode(root.path()), 0o755);
+    }
+
+    /// Simulates a crash directly after the rename.
+    #[test]
+    fn open_completes_interrupted_leave_and_load_refuses_new_membership() {
+        let (_root, dir, _) = fresh();
+        let path = dir.path().to_owned();
+        for name in [STATE, "state.redb.new", "ca-key.pem.new"] {
+            fs::write(path.join(name), b"secret").unwrap();
+        }
+        fs::rename(path.join(IDENTITY), path.join(LEFT)).unwrap();
+        drop(dir);
+        let dir = DataDir::open(&path).unwrap();
+        let remaining: Vec<_> = fs::read_dir(&path).unwrap().map(|f| f.unwrap().file_name()).collect();
+        assert!(remaining.iter().all(|name| name == LOCK || name == LEFT), "{remaining:?}");
+        assert!(matches!(dir.load(), Err(DataDirError::Left { .. })));
+        dir.allow_new_membership().unwrap();
+        assert!(dir.load().unwrap().is_none());
     }
 
     /// Simulates a crash after each step of the removal.

@@ -9,13 +9,15 @@
 //! Keys never appear in `Debug` output or errors.
 //!
 //! [`certs`] creates and parses certificates, and [`data_dir`] stores the identity on disk.
-//! [`token`] defines the join token, [`secret_cipher`] encrypts the cluster's secrets, and
-//! [`random`] reads the operating system's random number generator.
+//! [`token`] defines the join token, and [`metrics_token`] the token for Prometheus.
+//! [`secret_cipher`] encrypts the cluster's secrets, and [`random`] reads the operating system's
+//! random number generator.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 pub mod certs;
 pub mod data_dir;
+pub mod metrics_token;
 pub mod random;
 pub mod secret_cipher;
 pub mod token;

@@ -118,6 +118,9 @@ pub enum Key {
     NodeBlocks(NodeId),
     /// A node's standalone containers on cluster networks. Written by that node.
     Attachments(NodeId),
+    /// The salt from which the metrics token is derived. It is empty until the first rotation.
+    /// Written by operators.
+    MetricsSalt,
 }
 
 /// The value of a replicated record.
@@ -157,6 +160,8 @@ pub enum Value {
     NodeBlocks(NodeBlocks),
     /// Value of [`Key::Attachments`].
     Attachments(Attachments),
+    /// Value of [`Key::MetricsSalt`].
+    MetricsSalt(String),
 }
 
 /// One version of one key.
@@ -238,6 +243,7 @@ impl Key {
         match (self, value) {
             (Key::Cluster, Value::Cluster(_)) | (Key::VoterSet, Value::VoterSet(_)) => true,
             (Key::TaskHistoryLimit, Value::TaskHistoryLimit(_)) => true,
+            (Key::MetricsSalt, Value::MetricsSalt(_)) => true,
             (Key::NodeDescription(id), Value::NodeDescription(description)) => description.id == *id,
             (Key::NodeSpec(id), Value::NodeSpec(spec)) => spec.id == *id,
             (Key::Service(id), Value::Service(service)) => service.id == *id,

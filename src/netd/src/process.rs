@@ -273,13 +273,13 @@ impl Process {
 
 /// Implements [`crate::uninstall`].
 pub async fn uninstall(data_dir: &Path) -> io::Result<()> {
+    let _ = fs::remove_file(data_dir.join(KEY_FILE));
     if !data_dir.join(SOCKET_FILE).exists() {
         return Ok(());
     }
     if let Some((process, _)) = Process::open(data_dir).await {
         process.kill().await;
     }
-    let _ = fs::remove_file(data_dir.join(KEY_FILE));
     // If the lock is taken, the devices and rules belong to another agent's router.
     if let Some(_lock) = take_lock().await? {
         router::uninstall().await?;

@@ -40,7 +40,7 @@ impl KeyKind {
             Key::Rollout(_) => KeyKind::Rollout,
             Key::Task(_) => KeyKind::Task,
             Key::TaskStatus(_) => KeyKind::Status,
-            Key::Object(..) | Key::TaskHistoryLimit | Key::NetworkSettings => KeyKind::Other,
+            Key::Object(..) | Key::TaskHistoryLimit | Key::NetworkSettings | Key::MetricsSalt => KeyKind::Other,
             Key::Subnet(_) => KeyKind::Subnet,
             Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => KeyKind::Addresses,
         }

@@ -5,6 +5,7 @@
 //! joining node. No application data is read before that step.
 
 use super::close_reason::{self, close};
+use super::dial::Hello;
 use super::state::{MAX_HANDSHAKES, NetState};
 use super::{dial, join_server, quic_config, tls};
 use peer_runtime::conn_limit::ConnectionSlot;
@@ -73,8 +74,10 @@ async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr
         state.log_rejection(from, "the client presented no certificate");
         return close(&conn, close_reason::NO_CERTIFICATE);
     };
-    if state.banned.contains(node) {
+    if let Some(record) = state.banned.removal_record(node) {
         state.log_rejection(from, "the node was removed from the cluster");
+        // If the record does not arrive, the node dials again.
+        let _ = timeout(state.timing.handshake, dial::send_removal_record(&conn, record)).await;
         return close(&conn, close_reason::BANNED);
     }
     if node == state.local_id {
@@ -83,7 +86,9 @@ async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr
     }
     quic_config::raise_to_member_limits(&conn);
     match timeout(state.timing.handshake, dial::exchange_hellos(&conn, state.instance)).await {
-        Ok(Ok(instance)) => state.register(conn, node, node, instance),
+        Ok(Ok(Hello::Member { instance })) => state.register(conn, node, node, instance),
+        // Only the side that accepts a connection sends a removal record.
+        Ok(Ok(Hello::Removed { .. })) => close(&conn, close_reason::PROTOCOL_VIOLATION),
         Ok(Err(reason)) => {
             tracing::debug!(%from, %node, "hello exchange with a member failed: {reason}");
             close(&conn, close_reason::PROTOCOL_VIOLATION);

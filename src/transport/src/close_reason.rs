@@ -1,4 +1,7 @@
 //! QUIC close codes, and translation of connection errors into messages for operators.
+//!
+//! A close code is only a hint. An attacker on the path can forge one in an Initial packet, even
+//! just after the TLS handshake has completed.
 
 use super::tls::{WRONG_CA, WRONG_NODE};
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
@@ -7,7 +10,7 @@ use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 pub const STOPPING: VarInt = VarInt::from_u32(1);
 /// The client requested the member protocol without a certificate.
 pub const NO_CERTIFICATE: VarInt = VarInt::from_u32(2);
-/// The remote node was removed from the cluster.
+/// The remote node was removed from the cluster. It should dial again to get its removal record.
 pub const BANNED: VarInt = VarInt::from_u32(3);
 /// Another link between the two nodes is used instead.
 pub const DUPLICATE_LINK: VarInt = VarInt::from_u32(4);
@@ -41,8 +44,8 @@ const ALERT_NO_PROTOCOL: u64 = ALERT_BASE + 120;
 /// The reason why a connection failed or was closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConnectFailure {
-    /// The peer reports that this node was removed from the cluster.
-    Removed,
+    /// The close code claims that this node was removed from the cluster. This is no proof.
+    Banned,
     /// One side rejected the other's certificate as belonging to another cluster.
     OtherCluster,
     /// The server's CA does not match the digest in the join token.
@@ -58,7 +61,9 @@ pub enum ConnectFailure {
 impl std::fmt::Display for ConnectFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ConnectFailure::Removed => f.write_str("this node was removed from the cluster"),
+            ConnectFailure::Banned => {
+                f.write_str("the connection was closed with an unverified claim that this node was removed")
+            }
             ConnectFailure::OtherCluster => f.write_str("the remote node belongs to another cluster"),
             ConnectFailure::WrongCa => {
                 f.write_str("the cluster's CA does not match the token: this token belongs to another cluster")
@@ -91,7 +96,7 @@ fn reason_text(code: VarInt) -> &'static str {
 /// Classifies a QUIC connection error.
 pub fn classify(error: &ConnectionError) -> ConnectFailure {
     match error {
-        ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => ConnectFailure::Removed,
+        ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => ConnectFailure::Banned,
         ConnectionError::ApplicationClosed(close) => ConnectFailure::Rejected(printable(&close.reason)),
         ConnectionError::ConnectionClosed(close) => classify_code(close.error_code, || printable(&close.reason), true),
         ConnectionError::TransportError(error) if error.reason.contains(WRONG_CA) => ConnectFailure::WrongCa,
@@ -113,7 +118,7 @@ pub fn classify(error: &ConnectionError) -> ConnectFailure {
 /// certificate alert refers to this node's certificate.
 fn classify_code(code: TransportErrorCode, reason_phrase: impl FnOnce() -> String, from_peer: bool) -> ConnectFailure {
     match u64::from(code) {
-        ALERT_REVOKED if from_peer => ConnectFailure::Removed,
+        ALERT_REVOKED if from_peer => ConnectFailure::Banned,
         ALERT_REVOKED => ConnectFailure::Rejected("the remote node was removed from the cluster".to_owned()),
         ALERT_UNKNOWN_CA => ConnectFailure::OtherCluster,
         ALERT_EXPIRED if from_peer => ConnectFailure::Rejected(
@@ -159,14 +164,14 @@ mod tests {
 
     #[test]
     fn connection_errors_are_classified() {
-        assert_eq!(classify(&closed_with(ALERT_REVOKED)), ConnectFailure::Removed);
+        assert_eq!(classify(&closed_with(ALERT_REVOKED)), ConnectFailure::Banned);
         assert_eq!(classify(&closed_with(ALERT_UNKNOWN_CA)), ConnectFailure::OtherCluster);
         let reason = Bytes::from_static(b"unexpected error: the CA does not match the token");
         let close = ConnectionClose { error_code: TransportErrorCode::crypto(80), frame_type: None, reason };
         let expected = ConnectFailure::Rejected("the CA does not match the token".to_owned());
         assert_eq!(classify(&ConnectionError::ConnectionClosed(close)), expected);
         let close = ApplicationClose { error_code: BANNED, reason: Bytes::new() };
-        assert_eq!(classify(&ConnectionError::ApplicationClosed(close)), ConnectFailure::Removed);
+        assert_eq!(classify(&ConnectionError::ApplicationClosed(close)), ConnectFailure::Banned);
         let close = ApplicationClose { error_code: BUSY, reason: Bytes::from_static(b"later\x1b[2J") };
         assert_eq!(
             classify(&ConnectionError::ApplicationClosed(close)),

@@ -3,7 +3,7 @@
 //! TLS authenticates the remote node, and then both sides send a hello. The server's hello confirms
 //! that the server accepted the client: in TLS 1.3, the client finishes before the server has
 //! verified the client's certificate. Each hello also contains the sender's instance id, so that
-//! restarts are detected.
+//! restarts are detected. A server that has banned the client sends the removal record instead.
 
 use super::close_reason::{ConnectFailure, classify};
 use super::links::Link;
@@ -12,30 +12,41 @@ use super::state::NetState;
 use super::tls;
 use peer_identity::NodeName;
 use peer_model::ids::NodeId;
+use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::codec;
-use quinn::{Connection, ConnectionError, ReadToEndError};
+use quinn::{Connection, ReadToEndError};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::time::timeout;
 
-const MAX_HELLO_BYTES: usize = 64;
+const MAX_CLIENT_HELLO_BYTES: usize = 64;
 
 /// A hello: the content of the first unidirectional stream in each direction.
 #[derive(Debug, Serialize, Deserialize)]
-struct Hello {
-    instance: u64,
+pub enum Hello {
+    /// The sender accepts the connection as a link.
+    Member {
+        /// The instance id of the sender's process.
+        instance: u64,
+    },
+    /// The server has banned the client.
+    Removed {
+        /// The client's encoded removal record.
+        record: Vec<u8>,
+    },
 }
 
 /// Connects to `node` at `addr`, and registers the link or records the failure.
 pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
     match dial(&state, node, addr).await {
-        Ok((conn, instance)) => state.register(conn, node, state.local_id, instance),
+        Ok((conn, Hello::Member { instance })) => state.register(conn, node, state.local_id, instance),
+        Ok((_, Hello::Removed { record })) => state.removal_received(node, addr, record),
         Err(failure) => state.dial_failed(node, addr, failure),
     }
 }
 
-async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Connection, u64), ConnectFailure> {
+async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Connection, Hello), ConnectFailure> {
     let time_limit = state.timing.handshake;
     let attempt = async {
         let credentials = state.credentials();
@@ -44,13 +55,13 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
             .endpoint
             .connect_with(credentials.client, addr, &name)
             .map_err(|e| ConnectFailure::Unreachable(format!("cannot connect: {e}")))?;
-        let conn = connecting.await.map_err(|e| distrust_unauthenticated(classify(&e)))?;
+        let conn = connecting.await.map_err(|e| classify(&e))?;
         // The TLS verifier has already checked the node id. Check again as defense in depth.
         if tls::authenticated_node(&conn) != Some(node) {
             return Err(ConnectFailure::Rejected("a different node responded at that address".to_owned()));
         }
-        let instance = exchange_hellos(&conn, state.instance).await?;
-        Ok((conn, instance))
+        let hello = exchange_hellos(&conn, state.instance).await?;
+        Ok((conn, hello))
     };
     let port_closed = async {
         port_probe::complete_if_closed(addr).await;
@@ -67,32 +78,32 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
     })
 }
 
-/// Downgrades a removal notice that arrived before the peer was authenticated. An on-path attacker
-/// can forge such a notice, so the notice must not trigger the actions of a removed node.
-fn distrust_unauthenticated(failure: ConnectFailure) -> ConnectFailure {
-    match failure {
-        ConnectFailure::Removed => {
-            ConnectFailure::Rejected("an unauthenticated peer claims that this node was removed".to_owned())
-        }
-        other => other,
-    }
-}
-
-/// Sends this process's instance id in a hello, and returns the instance id from the peer's hello.
-pub async fn exchange_hellos(conn: &Connection, instance: u64) -> Result<u64, ConnectFailure> {
-    let connection_lost = |e: ConnectionError| classify(&e);
+/// Sends this process's instance id in a hello, and returns the peer's hello.
+pub async fn exchange_hellos(conn: &Connection, instance: u64) -> Result<Hello, ConnectFailure> {
     let protocol_violation = |detail: &str| ConnectFailure::Rejected(format!("protocol violation ({detail})"));
-    let mut send = conn.open_uni().await.map_err(connection_lost)?;
-    let hello = codec::encode(&Hello { instance });
-    send.write_all(&hello).await.map_err(|_| close_failure(conn))?;
-    send.finish().map_err(|_| close_failure(conn))?;
-    let mut recv = conn.accept_uni().await.map_err(connection_lost)?;
-    let bytes = recv.read_to_end(MAX_HELLO_BYTES).await.map_err(|e| match e {
+    send_hello(conn, &Hello::Member { instance }).await?;
+    let mut recv = conn.accept_uni().await.map_err(|e| classify(&e))?;
+    let max_bytes = if conn.side().is_client() { MAX_MESSAGE_BYTES } else { MAX_CLIENT_HELLO_BYTES };
+    let bytes = recv.read_to_end(max_bytes).await.map_err(|e| match e {
         ReadToEndError::Read(_) if conn.close_reason().is_some() => close_failure(conn),
         _ => protocol_violation("cannot read the peer's hello"),
     })?;
-    let hello: Hello = codec::decode(&bytes, MAX_HELLO_BYTES).map_err(|e| protocol_violation(&e.to_string()))?;
-    Ok(hello.instance)
+    codec::decode(&bytes, max_bytes).map_err(|e| protocol_violation(&e.to_string()))
+}
+
+/// Sends a banned client its removal record, and waits until the client closes the connection.
+/// Reads nothing from the client.
+pub async fn send_removal_record(conn: &Connection, record: Vec<u8>) {
+    if send_hello(conn, &Hello::Removed { record }).await.is_ok() {
+        // Closing first could discard the record before the client has read it.
+        conn.closed().await;
+    }
+}
+
+async fn send_hello(conn: &Connection, hello: &Hello) -> Result<(), ConnectFailure> {
+    let mut send = conn.open_uni().await.map_err(|e| classify(&e))?;
+    send.write_all(&codec::encode(hello)).await.map_err(|_| close_failure(conn))?;
+    send.finish().map_err(|_| close_failure(conn))
 }
 
 fn close_failure(conn: &Connection) -> ConnectFailure {
@@ -108,16 +119,5 @@ impl Link {
     /// Returns the peer's address in canonical form.
     pub fn remote_addr(&self) -> SocketAddr {
         canonical(self.conn.remote_address())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unauthenticated_removal_notice_is_not_trusted() {
-        assert!(matches!(distrust_unauthenticated(ConnectFailure::Removed), ConnectFailure::Rejected(_)));
-        assert_eq!(distrust_unauthenticated(ConnectFailure::OtherCluster), ConnectFailure::OtherCluster);
     }
 }

@@ -30,7 +30,9 @@
 //! - **Tunnel**: a bidirectional stream on a link, which the caller reads and writes directly.
 //! - **Rejected**: one side declined a connection or a request. In contrast, an **unreachable**
 //!   peer did not respond.
-//! - **Banned**: removed from the cluster. All connections with a banned node are rejected.
+//! - **Banned**: removed from the cluster. A banned node gets no link. If it dials this node, it
+//!   receives its **removal record** instead of a hello, and nothing else. Close codes and TLS
+//!   alerts can be forged, so they never count as proof of a removal.
 //! - **Port probe**: a UDP packet that tests whether the peer's host reports the agent's port as
 //!   closed.
 
@@ -66,7 +68,7 @@ use peer_model::wire::message::MemberEntry;
 use quinn::{Endpoint, RecvStream, SendStream};
 use socket2::{Domain, Protocol, Socket, Type};
 use state::{Credentials, LinkLookup, NetState, NetStateParams};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -98,8 +100,8 @@ pub struct NetConfig {
     pub listen: SocketAddr,
     /// This node's certificate and keys.
     pub identity: Arc<Identity>,
-    /// Nodes that are rejected from the start.
-    pub banned: BTreeSet<NodeId>,
+    /// Nodes that are rejected from the start, each with its removal record.
+    pub banned: BTreeMap<NodeId, Vec<u8>>,
     /// Timeouts and intervals.
     pub timing: Timing,
 }
@@ -107,7 +109,7 @@ pub struct NetConfig {
 impl NetConfig {
     /// Creates a configuration with default timing and no banned nodes.
     pub fn new(listen: SocketAddr, identity: Arc<Identity>) -> Self {
-        Self { listen, identity, banned: BTreeSet::new(), timing: Timing::default() }
+        Self { listen, identity, banned: BTreeMap::new(), timing: Timing::default() }
     }
 }
 
@@ -181,10 +183,15 @@ pub enum NetEvent {
     Rejected {
         /// The remote node.
         by: NodeId,
-        /// True if the remote node reports that this node was removed from the cluster.
-        removed: bool,
-        /// A description for the operator.
+        /// A description for the operator. It is not authenticated.
         reason: String,
+    },
+    /// A member has banned this node, and responded to a dial with the removal record.
+    RemovalRecord {
+        /// The authenticated sender.
+        from: NodeId,
+        /// The bytes that the member passed to [`Net::ban`].
+        bytes: Vec<u8>,
     },
 }
 
@@ -266,8 +273,8 @@ impl Net {
     pub fn start(config: NetConfig, join: JoinService) -> Result<(Self, mpsc::Receiver<NetEvent>), NetError> {
         let NetConfig { listen, identity, banned: banned_at_start, timing } = config;
         let banned = BanList::default();
-        banned.add(&banned_at_start);
-        let server = server_config(&identity, &banned, &timing)?;
+        banned.add(banned_at_start);
+        let server = server_config(&identity, &timing)?;
         let listen_error = |error| NetError::Listen { addr: listen, error };
         let socket = bind(listen).map_err(listen_error)?;
         #[cfg(target_os = "linux")]
@@ -315,9 +322,9 @@ impl Net {
         self.state.enqueue(to, addr, OutgoingMessage { bytes, datagram, failed_attempts: 0 });
     }
 
-    /// Closes the links to `nodes` and rejects future connections with those nodes. A ban cannot be
-    /// lifted.
-    pub fn ban(&self, nodes: &BTreeSet<NodeId>) {
+    /// Closes the links to `nodes` and rejects future connections with those nodes. Each node
+    /// receives the given removal record when it dials this node. A ban cannot be lifted.
+    pub fn ban(&self, nodes: BTreeMap<NodeId, Vec<u8>>) {
         self.state.ban(nodes);
     }
 
@@ -352,7 +359,7 @@ impl Net {
 
     /// Uses a renewed certificate for new connections. Existing connections are not affected.
     pub fn replace_identity(&self, identity: Arc<Identity>) -> Result<(), NetError> {
-        let server = server_config(&identity, &self.state.banned, &self.state.timing)?;
+        let server = server_config(&identity, &self.state.timing)?;
         self.state.set_credentials(Credentials::new(identity, &self.state.banned, &self.state.timing)?);
         self.state.endpoint.set_server_config(Some(server));
         Ok(())
@@ -429,8 +436,8 @@ async fn forward_link_events(mut link_events: mpsc::UnboundedReceiver<NetEvent>,
     }
 }
 
-fn server_config(identity: &Identity, banned: &BanList, timing: &Timing) -> Result<quinn::ServerConfig, TlsError> {
-    let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server_config(identity, banned)?));
+fn server_config(identity: &Identity, timing: &Timing) -> Result<quinn::ServerConfig, TlsError> {
+    let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server_config(identity)?));
     config.transport_config(Arc::new(quic_config::unauthenticated(timing)));
     config.max_incoming(2 * state::MAX_HANDSHAKES);
     config.incoming_buffer_size(INCOMING_BUFFER_BYTES).incoming_buffer_size_total(8 * INCOMING_BUFFER_BYTES);

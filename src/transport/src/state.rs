@@ -13,7 +13,7 @@ use peer_model::ids::NodeId;
 use peer_runtime::conn_limit::ConnectionLimiter;
 use peer_runtime::log_throttle::LogThrottle;
 use quinn::{Connection, Endpoint};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -336,9 +336,14 @@ impl NetState {
         tracing::warn!(%node, %addr, dropped, "failed to connect: {failure}");
         peer.failure = Some(failure.clone());
         if !is_unreachable {
-            let removed = failure == ConnectFailure::Removed;
-            self.emit(NetEvent::Rejected { by: node, removed, reason: failure.to_string() });
+            self.emit(NetEvent::Rejected { by: node, reason: failure.to_string() });
         }
+    }
+
+    /// Ends a dial to which `node` responded with this node's removal record.
+    pub fn removal_received(&self, node: NodeId, addr: SocketAddr, record: Vec<u8>) {
+        self.emit(NetEvent::RemovalRecord { from: node, bytes: record });
+        self.dial_failed(node, addr, ConnectFailure::Rejected("this node was removed from the cluster".to_owned()));
     }
 
     /// Registers a mutually authenticated connection as a link and starts its receive loop. Closes
@@ -380,17 +385,19 @@ impl NetState {
         self.tasks.spawn(recv::run(self.clone(), link));
     }
 
-    /// Removes a closed link. Emits an event if the link was the peer's last link, or if the peer
-    /// closed the link because this node was removed.
-    pub fn unregister(&self, link: &Link) {
+    /// Removes a closed link. Emits an event if the link was the peer's last link. If the close
+    /// code claims that this node was removed, dials the peer again to get the removal record.
+    pub fn unregister(self: &Arc<Self>, link: &Link) {
         let mut peer_table = self.peer_table();
+        let closing = peer_table.closing;
         let Some(peer) = peer_table.peers.get_mut(&link.node) else { return };
         if peer.remove(link) && peer.links.is_empty() {
             self.emit(NetEvent::LinkLost { node: link.node });
         }
         let failure = link.conn.close_reason().map(|error| close_reason::classify(&error));
-        if failure == Some(ConnectFailure::Removed) {
-            self.emit(NetEvent::Rejected { by: link.node, removed: true, reason: ConnectFailure::Removed.to_string() });
+        if failure == Some(ConnectFailure::Banned) && !closing {
+            peer.addr.get_or_insert(link.remote_addr());
+            self.start_dial(peer, link.node);
         }
     }
 
@@ -407,9 +414,10 @@ impl NetState {
     ///
     /// The ban list is updated before the lock is taken. A concurrent handshake therefore either
     /// sees the ban, or registers its link in time to be closed here.
-    pub fn ban(&self, nodes: &BTreeSet<NodeId>) {
-        let others: BTreeSet<NodeId> = nodes.iter().copied().filter(|node| *node != self.local_id).collect();
-        self.banned.add(&others);
+    pub fn ban(&self, mut nodes: BTreeMap<NodeId, Vec<u8>>) {
+        nodes.remove(&self.local_id);
+        let others: Vec<NodeId> = nodes.keys().copied().collect();
+        self.banned.add(nodes);
         let mut peer_table = self.peer_table();
         for node in &others {
             let Some(peer) = peer_table.peers.remove(node) else { continue };

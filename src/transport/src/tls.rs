@@ -5,8 +5,11 @@
 //! protocols. A client certificate is therefore optional here, and [`super::accept`] requires the
 //! certificate once the protocol is known.
 //!
-//! Session resumption is disabled, because it would skip the verifiers and thus the ban list. The
-//! crypto provider is passed explicitly and never installed globally.
+//! A banned client completes the handshake, so that [`super::accept`] can send it its removal
+//! record on an authenticated stream. A banned server fails the handshake.
+//!
+//! Session resumption is disabled, because it would skip the verifiers. The crypto provider is
+//! passed explicitly and never installed globally.
 
 use peer_identity::certs::{self, NodeName};
 use peer_identity::token::CaDigest;
@@ -20,7 +23,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 /// The ALPN protocol for connections between members.
@@ -45,19 +48,25 @@ pub enum TlsError {
     Quic(#[from] NoInitialCipherSuite),
 }
 
-/// Nodes that are rejected even if their certificates are valid. Clones share the list.
+/// Nodes that are rejected even if their certificates are valid, each with its encoded removal
+/// record. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub struct BanList(Arc<RwLock<BTreeSet<NodeId>>>);
+pub struct BanList(Arc<RwLock<BTreeMap<NodeId, Vec<u8>>>>);
 
 impl BanList {
     /// Adds `nodes` to the list.
-    pub fn add(&self, nodes: &BTreeSet<NodeId>) {
+    pub fn add(&self, nodes: BTreeMap<NodeId, Vec<u8>>) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).extend(nodes);
     }
 
     /// Returns true if `node` is banned.
     pub fn contains(&self, node: NodeId) -> bool {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&node)
+        self.0.read().unwrap_or_else(PoisonError::into_inner).contains_key(&node)
+    }
+
+    /// Returns the removal record of `node`, or `None` if the node is not banned.
+    pub fn removal_record(&self, node: NodeId) -> Option<Vec<u8>> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 }
 
@@ -68,12 +77,12 @@ pub fn authenticated_node(conn: &quinn::Connection) -> Option<NodeId> {
 }
 
 /// Builds the server configuration for both members and joining nodes.
-pub fn server_config(identity: &Identity, banned: &BanList) -> Result<QuicServerConfig, TlsError> {
+pub fn server_config(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity.ca())?), provider.clone())
         .allow_unauthenticated()
         .build()?;
-    let verifier = MemberClientVerifier { chain, policy: MemberPolicy::new(identity, banned) };
+    let verifier = MemberClientVerifier { chain, policy: MemberPolicy::new(identity) };
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -91,7 +100,8 @@ pub fn member_client_config(identity: &Identity, banned: &BanList) -> Result<Qui
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = MemberServerVerifier {
         roots: roots(identity.ca())?,
-        policy: MemberPolicy::new(identity, banned),
+        policy: MemberPolicy::new(identity),
+        banned: banned.clone(),
         provider: provider.clone(),
     };
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
@@ -134,22 +144,17 @@ fn roots(ca: &CertificateDer<'static>) -> Result<RootCertStore, rustls::Error> {
     Ok(roots)
 }
 
-/// Checks in addition to chain validation: the certificate belongs to this cluster, its node id
-/// matches its key, and the node is not banned.
+/// Checks in addition to chain validation: the certificate belongs to this cluster, and its node
+/// id matches its key.
 #[derive(Debug)]
 struct MemberPolicy {
     local_name: NodeName,
     ids_derive_from_keys: bool,
-    banned: BanList,
 }
 
 impl MemberPolicy {
-    fn new(identity: &Identity, banned: &BanList) -> Self {
-        Self {
-            local_name: identity.name(),
-            ids_derive_from_keys: identity.derives_ids_from_keys(),
-            banned: banned.clone(),
-        }
+    fn new(identity: &Identity) -> Self {
+        Self { local_name: identity.name(), ids_derive_from_keys: identity.derives_ids_from_keys() }
     }
 
     fn check(&self, cert: &CertificateDer<'_>) -> Result<NodeName, rustls::Error> {
@@ -163,9 +168,6 @@ impl MemberPolicy {
         let key = certs::public_key(cert).map_err(|_| CertificateError::BadEncoding)?;
         if self.ids_derive_from_keys && certs::node_id_from_key(&key) != name.node {
             return Err(rustls::Error::General(format!("{ID_KEY_MISMATCH}: {}", name.node)));
-        }
-        if self.banned.contains(name.node) {
-            return Err(CertificateError::Revoked.into());
         }
         Ok(name)
     }
@@ -224,6 +226,7 @@ impl ClientCertVerifier for MemberClientVerifier {
 struct MemberServerVerifier {
     roots: RootCertStore,
     policy: MemberPolicy,
+    banned: BanList,
     provider: Arc<CryptoProvider>,
 }
 
@@ -238,6 +241,9 @@ impl ServerCertVerifier for MemberServerVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         verify_chain(end_entity, &self.roots, intermediates, now, &self.provider)?;
         let name = self.policy.check(end_entity)?;
+        if self.banned.contains(name.node) {
+            return Err(CertificateError::Revoked.into());
+        }
         if NodeName::parse(&server_name.to_str()) != Some(name) {
             return Err(rustls::Error::General(format!("{WRONG_NODE}: {}", name.node)));
         }

@@ -5,9 +5,12 @@
 #![cfg(target_os = "linux")]
 
 mod floods;
+mod forged_close;
 mod forgery;
 mod harness;
 mod joining;
+mod leaving;
+mod metrics_token;
 mod path_traversal;
 mod process;
 mod removed;

@@ -1,7 +1,8 @@
 //! Connection attempts with the certificate of a removed node or of another cluster's member.
 
-use super::harness::{start, start_pair, start_transport_only};
-use crate::support::net::{RogueClient, closed};
+use super::harness::{RunningAgent, start, start_pair, start_transport_only};
+use crate::support::net::{RogueClient, closed, connect_as_removed};
+use crate::support::wait_until;
 use peer_core::io::Request;
 use peer_identity::Identity;
 use peer_model::ids::NodeId;
@@ -20,6 +21,18 @@ async fn assert_rejected(identity: &Identity, node: NodeId, addr: SocketAddr) {
         Err(error) => error,
     };
     assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+}
+
+/// Asserts that `node` responds to a removed node with that node's removal record.
+async fn assert_sends_removal_record(removed: &Identity, node: &RunningAgent) {
+    let id = removed.node();
+    let record = node.query(move |core| core.query().removal_records().remove(&id)).await.unwrap();
+    let client = RogueClient::new(Some(removed), b"peer/1");
+    // The ban follows when the record is durable.
+    wait_until("the node responds with the removal record", async || {
+        connect_as_removed(&client, node.id(), node.agent.addr).await.ends_with(&record)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,10 +58,10 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     removed_node.link_lost(node1.id()).await;
     for node in [&node1, &node2] {
         node.wait_until("the removal has replicated", move |core| core.inspect().is_removed(id)).await;
-        assert_rejected(&joined.identity, node.id(), node.agent.addr).await;
+        assert_sends_removal_record(&joined.identity, node).await;
     }
     let node2 = node2.restart().await;
-    assert_rejected(&joined.identity, node2.id(), node2.agent.addr).await;
+    assert_sends_removal_record(&joined.identity, &node2).await;
     // The restarted node does not connect to the removed node either.
     assert!(!removed_node.net.is_connected(node2.id()));
 }

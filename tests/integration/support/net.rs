@@ -12,7 +12,7 @@ use rcgen::PublicKeyData;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,10 +118,19 @@ impl Node {
         self.wait("a link to be lost", lost).await;
     }
 
-    /// Waits for a `Refused` event and returns its fields: `by`, `removed` and `reason`.
-    pub async fn refused(&mut self) -> (NodeId, bool, String) {
+    /// Waits for a removal record, and returns its sender and its bytes.
+    pub async fn removal_record(&mut self) -> (NodeId, Vec<u8>) {
+        self.wait("a removal record", |event| match event {
+            NetEvent::RemovalRecord { from, bytes } => Some((from, bytes)),
+            _ => None,
+        })
+        .await
+    }
+
+    /// Waits for a `Rejected` event and returns its fields: `by` and `reason`.
+    pub async fn refused(&mut self) -> (NodeId, String) {
         self.wait("a refusal", |event| match event {
-            NetEvent::Rejected { by, removed, reason } => Some((by, removed, reason)),
+            NetEvent::Rejected { by, reason } => Some((by, reason)),
             _ => None,
         })
         .await
@@ -175,8 +184,17 @@ pub fn start_killable(identity: &Arc<Identity>, listen: SocketAddr) -> (NodeRunt
     (NodeRuntime(Some(runtime)), Node { net, events, identity: identity.clone(), addr })
 }
 
-pub fn node_set(node: NodeId) -> BTreeSet<NodeId> {
-    BTreeSet::from([node])
+/// The removal record in [`ban_of`].
+pub const REMOVAL_RECORD: &[u8] = b"removed";
+
+/// Returns the argument of [`Net::ban`] that bans `node`.
+pub fn ban_of(node: NodeId) -> BTreeMap<NodeId, Vec<u8>> {
+    BTreeMap::from([(node, REMOVAL_RECORD.to_vec())])
+}
+
+/// Returns an encoded member's hello: the variant's index and an instance id.
+pub fn hello() -> Vec<u8> {
+    codec::encode(&(0u32, 7u64))
 }
 
 /// A client that accepts any server certificate and presents any given certificate and ALPN
@@ -228,10 +246,21 @@ impl RogueClient {
 
     pub async fn dial_as_member(&self, node: NodeId, addr: SocketAddr) -> Connection {
         let conn = self.dial(node, addr).await.unwrap();
-        send_uni(&conn, &codec::encode(&(7u64,))).await;
+        send_uni(&conn, &hello()).await;
         conn.accept_uni().await.expect("a hello").read_to_end(100).await.unwrap();
         conn
     }
+}
+
+/// Connects with a removed node's certificate and tries to use the connection. Returns the content
+/// of the server's first stream.
+pub async fn connect_as_removed(client: &RogueClient, node: NodeId, addr: SocketAddr) -> Vec<u8> {
+    let conn = client.dial(node, addr).await.unwrap();
+    send_uni(&conn, &hello()).await;
+    conn.send_datagram("a message".into()).unwrap();
+    let (mut tunnel, _) = conn.open_bi().await.unwrap();
+    tunnel.write_all(b"a tunnel").await.unwrap();
+    conn.accept_uni().await.unwrap().read_to_end(10_000).await.unwrap()
 }
 
 pub async fn send_uni(conn: &Connection, bytes: &[u8]) {

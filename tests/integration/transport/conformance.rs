@@ -3,7 +3,7 @@
 
 use crate::conformance::net::{LinkEvent, NetDriver};
 use crate::support::TIMEOUT;
-use crate::support::net::{Node, NodeRuntime, founder, loopback, member_of, node_set, start_killable};
+use crate::support::net::{Node, NodeRuntime, ban_of, founder, loopback, member_of, start_killable};
 use peer_transport::NetEvent;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
@@ -47,7 +47,10 @@ impl NetDriver for LoopbackCluster {
             {
                 NetEvent::Message { from, bytes } => return LinkEvent::Message { from: self.index_of(from), bytes },
                 NetEvent::LinkLost { node } => return LinkEvent::Lost(self.index_of(node)),
-                NetEvent::LinkUp { .. } | NetEvent::PortClosed { .. } | NetEvent::Rejected { .. } => {}
+                NetEvent::LinkUp { .. }
+                | NetEvent::PortClosed { .. }
+                | NetEvent::Rejected { .. }
+                | NetEvent::RemovalRecord { .. } => {}
                 NetEvent::Tunnel { .. } => panic!("unexpected tunnel"),
             }
         }
@@ -70,7 +73,7 @@ impl NetDriver for LoopbackCluster {
 
     fn ban(&mut self, banning_node: usize, node: usize) {
         let _runtime_guard = self.nodes[banning_node].0.as_ref().expect("the banning node is running").enter();
-        self.nodes[banning_node].1.net.ban(&node_set(self.nodes[node].1.id()));
+        self.nodes[banning_node].1.net.ban(ban_of(self.nodes[node].1.id()));
     }
 }
 

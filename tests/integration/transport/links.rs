@@ -6,7 +6,6 @@ use crate::support::{TIMEOUT, wait_until};
 use peer_identity::{Identity, NodeName, PemBundle, certs};
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::time::WallTime;
-use peer_model::wire::codec;
 use peer_runtime::clock::wall;
 use peer_transport::{NetConfig, NetEvent};
 use quinn::{ConnectionError, VarInt};
@@ -202,8 +201,8 @@ async fn node_of_other_cluster_is_rejected_by_both_sides() {
     let (mut a, member) = pair();
     let mut outsider = start(&founder());
     outsider.send(&a, "let me in", false);
-    let (by, removed, reason) = outsider.refused().await;
-    assert_eq!((by, removed), (a.id(), false));
+    let (by, reason) = outsider.refused().await;
+    assert_eq!(by, a.id());
     assert!(reason.contains("another cluster"), "{reason}");
     // The server also rejects a client that does not verify the server's certificate.
     let rogue = RogueClient::new(Some(&outsider.identity), ALPN_MEMBER);
@@ -243,7 +242,7 @@ async fn client_without_certificate_is_rejected_with_reason() {
     // Data that is sent before the rejection must not be delivered.
     let early_write = async {
         let mut stream = conn.open_uni().await.ok()?;
-        stream.write_all(&codec::encode(&(7u64,))).await.ok()?;
+        stream.write_all(&hello()).await.ok()?;
         stream.finish().ok()
     };
     let _ = timeout(TIMEOUT, early_write).await.expect("the write timed out");
@@ -274,22 +273,16 @@ async fn banned_node_is_disconnected_and_cannot_reconnect() {
     assert_eq!(a.text_from(&b).await, "hello");
     let rogue = RogueClient::new(Some(&b.identity), ALPN_MEMBER);
     let rogue_conn = rogue.connect_as_member(&a).await;
-    a.net.ban(&node_set(b.id()));
+    a.net.ban(ban_of(b.id()));
     a.link_lost(b.id()).await;
     b.link_lost(a.id()).await;
     assert!(matches!(closed(&rogue_conn).await, ConnectionError::ApplicationClosed(_)));
-    // The banned node receives the reason when it reconnects.
+    // The banned node receives its removal record when it reconnects.
     b.send(&a, "hello?", false);
-    let (by, removed, reason) = b.refused().await;
-    assert_eq!((by, removed), (a.id(), true));
-    assert!(reason.contains("removed"), "{reason}");
+    assert_eq!(b.removal_record().await, (a.id(), REMOVAL_RECORD.to_vec()));
     // Reuse the client configuration that succeeded before. Session resumption must not bypass the
     // ban.
-    let error = match rogue.connect(&a).await {
-        Ok(conn) => closed(&conn).await,
-        Err(error) => error,
-    };
-    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    assert!(connect_as_removed(&rogue, a.id(), a.addr).await.ends_with(REMOVAL_RECORD));
     // The banning node does not dial the banned node either.
     a.send(&b, "gone", false);
     a.send(&b, "gone", true);
@@ -298,17 +291,17 @@ async fn banned_node_is_disconnected_and_cannot_reconnect() {
     a.assert_receives_only_from(&member).await;
 }
 
-/// A removed node must stop its containers, so it needs the reason even if it does not reconnect.
+/// A removed node must stop its containers, so it needs the record even if it has nothing to
+/// send.
 #[tokio::test]
-async fn banned_node_receives_reason_in_close_code() {
+async fn banned_node_fetches_removal_record_when_its_link_is_closed() {
     let founder = founder();
     let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
     b.send(&a, "hello", false);
     assert_eq!(a.text_from(&b).await, "hello");
-    a.net.ban(&node_set(b.id()));
+    a.net.ban(ban_of(b.id()));
     b.link_lost(a.id()).await;
-    let (by, removed, _) = b.refused().await;
-    assert_eq!((by, removed), (a.id(), true));
+    assert_eq!(b.removal_record().await, (a.id(), REMOVAL_RECORD.to_vec()));
 }
 
 #[tokio::test]
@@ -316,9 +309,9 @@ async fn node_banned_at_startup_cannot_connect() {
     let founder = founder();
     let mut b = start(&member_of(&founder));
     let id = b.id();
-    let a = start_with(&founder, |config| config.banned = node_set(id), reject_all_joins());
+    let a = start_with(&founder, |config| config.banned = ban_of(id), reject_all_joins());
     b.send(&a, "hello", false);
-    assert!(b.refused().await.1);
+    assert_eq!(b.removal_record().await.0, a.id());
     assert!(!a.net.is_connected(id));
 }
 
@@ -328,7 +321,7 @@ async fn unexpected_node_at_address_is_rejected() {
     let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
     let expected_node = member_of(&founder);
     a.net.send(expected_node.node(), b.addr, b"for you alone".to_vec(), false);
-    let (by, _, reason) = a.refused().await;
+    let (by, reason) = a.refused().await;
     assert_eq!(by, expected_node.node());
     assert!(reason.contains("different node") && reason.contains(&b.id().to_string()), "{reason}");
     let error = a.net.open_tunnel(expected_node.node(), b.addr).await.unwrap_err();
@@ -349,7 +342,7 @@ async fn expired_certificate_is_rejected_until_renewed() {
     let old = Arc::new(Identity::from_parts(name, long_ago, pem).unwrap());
     let mut a = start(&old);
     a.send(&b, "hello", false);
-    let (_, _, reason) = a.refused().await;
+    let (_, reason) = a.refused().await;
     assert!(reason.contains("not valid"), "{reason}");
     let renewed = Arc::new(old.renewed(wall(), false).unwrap().expect("the certificate is due for renewal"));
     a.net.replace_identity(renewed).unwrap();

@@ -5,6 +5,7 @@
 //! last issued generation. A revocation raises the minimum.
 
 use crate::Api;
+use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use axum::http::StatusCode;
@@ -148,8 +149,11 @@ fn issued(view: &ObjectView) -> Option<u64> {
 }
 
 /// Checks that the certificate of an authenticated client has not been revoked. Returns 403 if it
-/// has.
+/// has, and 503 if this node has just joined and has not received the revocations yet.
 pub async fn check_not_revoked(api: &Api, client: &ClientName) -> Result<(), ApiError> {
+    if api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.join_secret.is_empty() {
+        return Err(RequestError::SettingsMissing.into());
+    }
     let min_generation = find(api, &client.name).await?.map_or(0, |view| generation(&view));
     if client.generation >= min_generation {
         return Ok(());

@@ -7,7 +7,7 @@ use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup, render};
 use peer_api_types::{DashboardResponse, Revision, RotateTokenResponse, TokenResponse, Warnings};
 use peer_core::cluster_events::change_id;
-use peer_core::io::{Request as CoreRequest, WriteReceipt};
+use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_core::view::RevisionView;
 use peer_model::record::RevisionId;
 
@@ -37,6 +37,21 @@ pub async fn rotate_token(api: &Api) -> ApiResult {
 pub async fn rotate(api: &Api) -> Result<WriteReceipt, ApiError> {
     let secret = (api.deps.new_secret)().map_err(|error| ApiError::unavailable(error.to_string()))?;
     Ok(api.backend.request(CoreRequest::RotateToken { secret }).await?)
+}
+
+/// Handles `GET /peer/metrics/token`: returns the token for `/metrics`.
+pub async fn metrics_token(api: &Api) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let salt = snapshot.cluster.metrics_salt.as_deref().ok_or(RequestError::SettingsMissing)?;
+    response::ok(&TokenResponse { token: api.deps.metrics_key.token(salt) })
+}
+
+/// Handles `POST /peer/metrics/token/rotate`: returns the new token for `/metrics`.
+pub async fn rotate_metrics_token(api: &Api) -> ApiResult {
+    let salt = (api.deps.new_secret)().map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let token = api.deps.metrics_key.token(&salt);
+    let receipt = api.backend.request(CoreRequest::RotateMetricsToken { salt }).await?;
+    response::ok(&RotateTokenResponse { token, warnings: Warnings::never_null(receipt.warnings) })
 }
 
 /// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.

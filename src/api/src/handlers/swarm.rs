@@ -69,8 +69,7 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
              `docker swarm leave --force` to leave immediately and reschedule its tasks afterwards",
         ));
     }
-    let id = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.node;
-    match api.backend.request(CoreRequest::RemoveNode { id, force: true }).await {
+    match api.backend.request(CoreRequest::Leave).await {
         Ok(receipt) => response::updated(receipt),
         // The agent shut down before it replied, so the node has left.
         Err(error)

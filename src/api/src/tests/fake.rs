@@ -128,7 +128,11 @@ impl FakeAgent {
                 state.network_status.settings = settings;
                 accept(String::new(), Hlc(0))
             }
-            Request::RotateObject { .. } | Request::Recover | Request::Stop => accept(String::new(), Hlc(0)),
+            Request::RotateObject { .. }
+            | Request::RotateMetricsToken { .. }
+            | Request::Leave
+            | Request::Recover
+            | Request::Stop => accept(String::new(), Hlc(0)),
         }
     }
 }

@@ -343,7 +343,7 @@ async fn swarm_endpoints_work_or_suggest_alternative() {
     assert_eq!(leave.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(leave.message().contains("peer leave"));
     assert_eq!(server.call("POST", "/swarm/leave?force=1", Body::empty()).await.status, StatusCode::OK);
-    assert_eq!(server.agent.last_request(), CoreRequest::RemoveNode { id: views::node_id(1), force: true });
+    assert_eq!(server.agent.last_request(), CoreRequest::Leave);
     let rotate = "/swarm/update?rotateWorkerToken=true&rotateManagerToken=false&version=1";
     assert_eq!(server.call("POST", rotate, "{}").await.status, StatusCode::OK);
     assert_eq!(server.agent.last_request(), CoreRequest::RotateToken { secret: "fresh".to_owned() });

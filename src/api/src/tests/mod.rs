@@ -15,6 +15,7 @@ use crate::network_probe::{ProbeError, ProbeReport, Routers};
 use fake::FakeAgent;
 use futures_util::future::{BoxFuture, ready};
 use peer_engine::{Bridges, DockerEngine};
+use peer_identity::metrics_token::MetricsKey;
 use peer_identity::secret_cipher::SecretCipher;
 use peer_mesh::{DataPlane, MeshView, PortTotals, PortView, ReplicaState, ReplicaView, TunnelKind};
 use peer_model::engine::ContainerOwner;
@@ -115,6 +116,7 @@ impl Server {
         let config = ApiConfig { socket: dir.path().join("peer.sock"), engine, agent_version: "0.1.0".to_owned() };
         let deps = ApiDependencies {
             token: Arc::new(|secret| format!("PEERTKN-1-{secret}")),
+            metrics_key: MetricsKey::new("test"),
             new_secret: Arc::new(|| Ok("fresh".to_owned())),
             ca: "-----BEGIN CERTIFICATE-----\n".into(),
             secret_cipher: Arc::new(SecretCipher::new("test")),

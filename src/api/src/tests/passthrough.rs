@@ -240,6 +240,17 @@ async fn attach_ends_when_certificate_is_revoked() {
     server.stop().await;
 }
 
+#[tokio::test]
+async fn client_certificate_is_refused_before_first_synchronization() {
+    let server = Server::start(None).await;
+    let ann = ClientName { name: "ann".to_owned(), generation: 0, cluster: CLUSTER };
+    let check = || crate::handlers::cert::check_not_revoked(&server.api, &ann);
+    check().await.unwrap();
+    server.agent.state.lock().unwrap().cluster.join_secret.clear();
+    assert_eq!(check().await.unwrap_err().status, StatusCode::SERVICE_UNAVAILABLE);
+    server.stop().await;
+}
+
 /// The connection slot must be held until the last upgraded stream ends.
 #[tokio::test]
 async fn upgraded_connection_ends_with_its_stream() {

@@ -242,6 +242,7 @@ pub fn snapshot() -> Snapshot {
         node: node_id(1),
         created: NOW,
         join_secret: "secret".to_owned(),
+        metrics_salt: Some(String::new()),
         index: Hlc::new(NOW, 0),
         voters: nodes.iter().map(|node| node.id).collect(),
         voter_set_epoch: 0,

@@ -10,6 +10,10 @@ use std::io::ErrorKind;
 
 /// Formats the error and all its causes on one line, and adds a hint for known causes.
 pub fn to_cli_error(error: anyhow::Error) -> CliError {
+    if let Some(DataDirError::Left { .. }) = error.downcast_ref() {
+        // The systemd unit does not restart the agent after this exit code.
+        return CliError::removed(format!("{error:#}"));
+    }
     let cli_error = CliError::new(format!("{error:#}"));
     if let Some(error) = error.downcast_ref::<StartError>() {
         return cli_error.hint(error.hint);

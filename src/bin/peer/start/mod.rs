@@ -175,7 +175,7 @@ fn exit_result(reason: ExitReason) -> Result<(), CliError> {
         ExitReason::Left => Err(CliError::removed("")),
         // The systemd unit does not restart the agent after this exit code.
         ExitReason::Removed => Err(CliError::removed(
-            "this node was removed from the cluster; to rejoin, start it with --join and an empty --data-dir",
+            "this node was removed from the cluster; to rejoin, delete the file left-cluster in its data directory and start it with --join",
         )),
     }
 }

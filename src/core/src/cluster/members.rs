@@ -8,10 +8,12 @@ use peer_membership::{Member, Membership};
 use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::node::Liveness;
+use peer_model::record::Key;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message};
+use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -146,11 +148,6 @@ impl Members {
         lease.update_members(&changed, now);
     }
 
-    /// Returns the nodes that are known to be removed from the cluster.
-    pub fn removed(&self) -> &BTreeSet<NodeId> {
-        &self.removed
-    }
-
     /// Returns true if the node is known to be removed from the cluster.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.removed.contains(&node)
@@ -168,29 +165,26 @@ impl Members {
     }
 
     /// Bans the removed nodes if a node was removed since the last ban. The ban waits for the
-    /// removal record to be durable, because the rejected node treats a rejection as an
-    /// acknowledgement of that record.
-    pub fn ban_removed(&mut self, outbox: &mut Outbox) {
+    /// removal record to be durable, because a node that removed itself treats the returned record
+    /// as an acknowledgement.
+    pub fn ban_removed(&mut self, store: &Store, outbox: &mut Outbox) {
         if std::mem::take(&mut self.ban_due) {
-            outbox.push(Effect::Ban(self.removed.clone()));
+            outbox.push(Effect::Ban(self.removal_records(store)));
         }
     }
 
-    /// Records a member's report that this node was removed. Returns false if the report must be
-    /// ignored because that member was removed itself.
-    ///
-    /// Members ban a removed node immediately, so this report usually arrives instead of the
-    /// removal record. Trusting one member is no extra risk, because any member could write that
-    /// record.
-    pub fn record_rejection(&mut self, by: NodeId) -> bool {
-        let is_trusted = !self.removed.contains(&by);
-        if is_trusted {
-            self.rejected_by.insert(by);
-        }
-        is_trusted
+    /// Returns the encoded removal record of each other node that was removed.
+    pub fn removal_records(&self, store: &Store) -> BTreeMap<NodeId, Vec<u8>> {
+        let with_record = |node: &NodeId| Some((*node, codec::encode(store.record(&Key::NodeSpec(*node))?)));
+        self.removed.iter().filter(|node| **node != self.me).filter_map(with_record).collect()
     }
 
-    /// Returns true if the member has reported that this node was removed.
+    /// Records that a member has stored the removal record that this node also has.
+    pub fn record_rejection(&mut self, by: NodeId) {
+        self.rejected_by.insert(by);
+    }
+
+    /// Returns true if the member has returned the removal record that this node also has.
     pub fn was_rejected_by(&self, node: NodeId) -> bool {
         self.rejected_by.contains(&node)
     }

@@ -18,10 +18,12 @@ use crate::outbox::Outbox;
 use peer_lease::Lease;
 use peer_membership::HeartbeatPeers;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
+use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::node::Liveness;
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Record, Term, Value};
 use peer_model::time::MonoTime;
+use peer_model::wire::codec;
 use peer_network::allocator::{AllocatorInput, NodeInput};
 use peer_network::table::Ingress;
 use peer_store::Store;
@@ -132,6 +134,21 @@ impl ClusterState {
         self.store.forget_peer(node);
         self.lease.forget_voter(node, now);
         self.inherit_voter_set(outbox, now);
+        true
+    }
+
+    /// Returns true if `bytes` is a record that removes this node, and its sender is a member.
+    /// Trusting one member is no extra risk, because any member could write that record.
+    pub fn accept_removal_record(&mut self, from: NodeId, bytes: &[u8]) -> bool {
+        let me = self.me();
+        let Ok(record) = codec::decode::<Record>(bytes, MAX_MESSAGE_BYTES) else { return false };
+        let removes_me = matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.id == me && spec.removed);
+        if !removes_me || record.key != Key::NodeSpec(me) || self.members.is_removed(from) {
+            return false;
+        }
+        if self.store.record(&record.key) == Some(&record) {
+            self.members.record_rejection(from);
+        }
         true
     }
 

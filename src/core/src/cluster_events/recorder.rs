@@ -147,7 +147,9 @@ impl EventRecorder {
                 Key::Rollout(id) => self.rollout_events(cluster, id),
                 Key::Task(id) | Key::TaskStatus(id) => self.task_events(cluster, id),
                 Key::Object(kind, id) => self.object_events(cluster, kind, id),
-                Key::VoterSet | Key::Cluster | Key::TaskHistoryLimit | Key::NetworkSettings => Vec::new(),
+                Key::VoterSet | Key::Cluster | Key::TaskHistoryLimit | Key::NetworkSettings | Key::MetricsSalt => {
+                    Vec::new()
+                }
                 Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => Vec::new(),
             };
             if is_new {

@@ -178,6 +178,7 @@ impl<'a> Query<'a> {
         }
         let describe = |record: &Record| match (&record.key, &record.value) {
             (Key::Cluster, _) => Some("the join token".to_owned()),
+            (Key::MetricsSalt, _) => Some("the metrics token".to_owned()),
             (Key::TaskHistoryLimit, _) => Some("the task history limit".to_owned()),
             (Key::NetworkSettings, _) => Some("the network settings".to_owned()),
             (Key::NodeSpec(node), _) => {
@@ -390,9 +391,9 @@ impl<'a> Query<'a> {
         self.nodes().into_iter().find(|n| n.id == id)
     }
 
-    /// Returns the nodes that are known to be removed from the cluster.
-    pub fn removed_nodes(&self) -> &'a BTreeSet<NodeId> {
-        self.cluster.members.removed()
+    /// Returns the encoded removal record of each other node that was removed from the cluster.
+    pub fn removal_records(&self) -> BTreeMap<NodeId, Vec<u8>> {
+        self.cluster.members.removal_records(&self.cluster.store)
     }
 
     /// Returns statistics on failure detection and replication.
@@ -435,6 +436,15 @@ impl<'a> Query<'a> {
         live.peek().is_some() && live.all(|m| self.cluster.is_stored_on(m.node, description.seq))
     }
 
+    /// Returns the salt of the metrics token, or `None` if this node has not received the cluster's
+    /// records yet. Such a node cannot detect that the token was rotated.
+    pub fn metrics_salt(&self) -> Option<String> {
+        match self.cluster.store.get(&Key::MetricsSalt) {
+            Some(Value::MetricsSalt(salt)) => Some(salt.clone()),
+            _ => self.cluster.store.get(&Key::Cluster).map(|_| String::new()),
+        }
+    }
+
     /// Returns the cluster-wide settings and state.
     pub fn cluster(&self) -> ClusterView {
         let (created, join_secret) = match self.cluster.store.get(&Key::Cluster) {
@@ -448,6 +458,7 @@ impl<'a> Query<'a> {
             node: self.cluster.me(),
             created,
             join_secret,
+            metrics_salt: self.metrics_salt(),
             index: self.cluster.store.index(&Key::Cluster).unwrap_or_default(),
             voters: voter_set.voters.iter().copied().collect(),
             voter_set_epoch: voter_set.id.epoch,

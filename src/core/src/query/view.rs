@@ -202,6 +202,8 @@ pub struct ClusterView {
     pub created: WallTime,
     /// The secret in the join token. Empty until the cluster's settings have arrived.
     pub join_secret: String,
+    /// The salt of the metrics token. `None` until the cluster's settings have arrived.
+    pub metrics_salt: Option<String>,
     /// Docker's `Version.Index` of the cluster's settings.
     pub index: Hlc,
     /// The current voters.

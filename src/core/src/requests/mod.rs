@@ -83,7 +83,9 @@ pub fn validate(
             nodes::update(id, version, availability, labels, cluster)?
         }
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
+        Request::Leave => nodes::leave(cluster)?,
         Request::RotateToken { secret } => nodes::rotate_token(secret, cluster)?,
+        Request::RotateMetricsToken { salt } => nodes::rotate_metrics_token(salt, cluster),
         Request::SetTaskHistoryLimit { tasks } => nodes::set_task_history_limit(tasks, cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
         Request::Recover => nodes::recover(cluster)?,

@@ -34,9 +34,23 @@ pub fn update(
 /// Validates the removal of a node.
 pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     check_node_exists(id, cluster)?;
+    let is_other_node = |node: &NodeId| *node != id && !cluster.members.is_removed(*node);
+    // A node that has just joined has members, but no records about them yet.
+    if !cluster.store.nodes().iter().chain(cluster.members.liveness().keys()).any(is_other_node) {
+        return Err(RequestError::LastNode { hostname: cluster.store.hostname(id) });
+    }
     if cluster.members.is_present(id) && !force {
         return Err(RequestError::NodeNotDown { hostname: cluster.store.hostname(id) });
     }
+    removal(id, cluster)
+}
+
+/// Validates the removal of this node, which may be the last node.
+pub fn leave(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    removal(cluster.me(), cluster)
+}
+
+fn removal(id: NodeId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     check_voter_removal(id, cluster)?;
     let node_spec = NodeSpec { removed: true, ..cluster.store.node_spec(id) };
     let key = Key::NodeSpec(id);
@@ -80,6 +94,11 @@ pub fn rotate_token(secret: String, cluster: &ClusterState) -> Result<ValidatedW
     };
     let settings = ClusterSettings { join_secret: secret, ..settings.clone() };
     Ok(ValidatedWrite::new(cluster.id, Key::Cluster, vec![(Key::Cluster, Some(Value::Cluster(settings)))]))
+}
+
+/// Returns the write of a new salt for the metrics token.
+pub fn rotate_metrics_token(salt: String, cluster: &ClusterState) -> ValidatedWrite {
+    ValidatedWrite::new(cluster.id, Key::MetricsSalt, vec![(Key::MetricsSalt, Some(Value::MetricsSalt(salt)))])
 }
 
 /// Validates a new length of the task history.

@@ -45,6 +45,8 @@ struct SingleNode {
     ops: Vec<(OpId, EngineOp)>,
     stopped: bool,
     sent: usize,
+    /// The result of the writes that became durable immediately.
+    disk: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl SingleNode {
@@ -62,6 +64,7 @@ impl SingleNode {
             ops: Vec::new(),
             stopped: false,
             sent: 0,
+            disk: BTreeMap::new(),
         };
         node.drain();
         for _ in 0..200 {
@@ -75,7 +78,12 @@ impl SingleNode {
 
     /// Boots a new cluster's first node without draining its effects.
     fn first_boot() -> (Core, MonoTime) {
-        let boot = Boot {
+        let mono = MonoTime(1_000_000);
+        (Core::boot(Self::boot_config(), Now { mono, wall: WallTime(1_000) }).unwrap(), mono)
+    }
+
+    fn boot_config() -> Boot {
+        Boot {
             cluster: ClusterId::from_u128(7),
             node: ME,
             boot_id: 42,
@@ -97,9 +105,7 @@ impl SingleNode {
                 labels: BTreeMap::new(),
             }),
             alloc_record: Arc::new,
-        };
-        let mono = MonoTime(1_000_000);
-        (Core::boot(boot, Now { mono, wall: WallTime(1_000) }).unwrap(), mono)
+        }
     }
 
     fn now(&self) -> Now {
@@ -114,7 +120,15 @@ impl SingleNode {
     fn drain(&mut self) {
         while let Some(effect) = self.core.poll_effect() {
             match effect {
-                Effect::Persist { id, .. } if self.auto_persist => self.core.handle(Event::Persisted(id), self.now()),
+                Effect::Persist { id, writes, .. } if self.auto_persist => {
+                    for (key, value) in writes {
+                        match value {
+                            Some(value) => self.disk.insert(key, value),
+                            None => self.disk.remove(&key),
+                        };
+                    }
+                    self.core.handle(Event::Persisted(id), self.now());
+                }
                 Effect::Persist { id, writes, .. } => {
                     self.unfinished_writes.push((id, writes.into_iter().map(|(key, _)| key).collect()));
                 }

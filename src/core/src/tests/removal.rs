@@ -1,15 +1,71 @@
 //! Tests of the removal of nodes.
 
 use super::*;
+use peer_model::node::NodeSpec;
+use peer_model::record::{Hlc, Record, Stamp};
 
-/// Members ban a removed node immediately, so that node rarely receives the removal record and must
-/// act on the rejection. Regression: its containers kept running unmanaged.
+const OTHER: NodeId = NodeId::from_u128(2);
+
+/// Returns an encoded spec of `node` that another node wrote.
+fn spec_record(node: NodeId, removed: bool) -> Vec<u8> {
+    let value = Some(Value::NodeSpec(NodeSpec { removed, ..NodeSpec::new(node) }));
+    let stamp = Stamp { term: Term::ZERO, hlc: Hlc(1), author: OTHER };
+    codec::encode(&Record { key: Key::NodeSpec(node), value, stamp, seq: 9, lineage: Default::default() })
+}
+
+fn removal_from(from: NodeId) -> Event {
+    Event::RemovalRecord { from, bytes: spec_record(ME, true) }
+}
+
 #[test]
-fn node_rejected_as_removed_stops_containers_and_exits() {
+fn node_stays_unless_a_member_sends_its_own_removal_record() {
+    let mut node = SingleNode::new_leader();
+    for bytes in [Vec::new(), spec_record(ME, false), spec_record(OTHER, true)] {
+        node.handle(Event::RemovalRecord { from: OTHER, bytes });
+    }
+    node.core.cluster.members.remove(OTHER);
+    node.handle(removal_from(OTHER));
+    assert!(!node.core.inspect().is_removed(ME));
+}
+
+#[test]
+fn last_node_cannot_be_removed_but_can_leave() {
+    let mut node = SingleNode::new_leader();
+    let error = node.request(Request::RemoveNode { id: ME, force: true }).unwrap_err();
+    assert_eq!(error, RequestError::LastNode { hostname: "one".to_owned() });
+    assert!(!node.core.inspect().is_removed(ME));
+    node.request(Request::Leave).unwrap();
+    assert!(node.core.inspect().is_removed(ME));
+}
+
+#[test]
+fn self_removal_is_acknowledged_only_by_the_same_record() {
+    let mut node = SingleNode::new_leader();
+    set_voters(&mut node, &[OTHER], 0);
+    node.handle(Event::Request { id: RequestId(7), request: Request::Leave });
+    node.handle(removal_from(OTHER));
+    assert!(node.replies.is_empty(), "{:?}", node.replies);
+    let bytes = codec::encode(node.core.cluster.store.record(&Key::NodeSpec(ME)).unwrap());
+    node.handle(Event::RemovalRecord { from: OTHER, bytes });
+    assert!(matches!(&node.replies[..], [(_, Ok(receipt))] if receipt.pending().is_none()), "{:?}", node.replies);
+}
+
+#[test]
+fn received_removal_survives_a_crash() {
+    let mut node = SingleNode::new_leader();
+    node.handle(removal_from(OTHER));
+    let boot = Boot { durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
+    assert!(Core::boot(boot, node.now()).unwrap().inspect().is_removed(ME));
+}
+
+/// Members ban a removed node immediately, so replication rarely delivers the removal record.
+/// Regression: the node's containers kept running unmanaged.
+#[test]
+fn node_with_removal_record_stops_containers_and_exits() {
     let mut node = SingleNode::new_leader();
     node.observe_orphan();
     assert_eq!(node.ops, [], "an unknown container is left running");
-    node.handle(Event::RejectedAsRemoved { by: NodeId::from_u128(2) });
+    node.handle(removal_from(OTHER));
     node.create(1);
     assert!(matches!(&node.replies[..], [(_, Err(io::RequestError::NodeRemoved))]), "{:?}", node.replies);
     let mut operations = Vec::new();
@@ -39,7 +95,7 @@ fn node_rejected_as_removed_stops_containers_and_exits() {
 #[test]
 fn removed_node_exits_when_engine_never_responds() {
     let mut node = SingleNode::new_leader();
-    node.handle(Event::RejectedAsRemoved { by: NodeId::from_u128(2) });
+    node.handle(removal_from(OTHER));
     node.advance(Duration::from_secs(1));
     assert!(!node.stopped);
     node.advance(REMOVAL_TIMEOUT);
@@ -68,7 +124,7 @@ fn rejection_as_removed_does_not_acknowledge_write() {
     set_voters(&mut node, &[ME, others[0], others[1]], 0);
     node.create(7);
     for by in others {
-        node.handle(Event::RejectedAsRemoved { by });
+        node.handle(removal_from(by));
     }
     assert!(node.replies.is_empty(), "{:?}", node.replies);
     for _ in 0..3 {

@@ -25,7 +25,9 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 
 /// Handles `GET /metrics`.
 pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
-    dashboard.authorizer.authorize_read(&headers)?;
+    let salt = dashboard.agent.query(|core| core.query().metrics_salt()).await?;
+    let token = salt.map(|salt| dashboard.metrics_key.token(&salt));
+    dashboard.authorizer.authorize_metrics(&headers, token.as_deref())?;
     let (snapshot, health, table_sizes) = dashboard
         .agent
         .query(|core| {

@@ -1,0 +1,13 @@
+# Prometheus configuration that scrapes the agents of a peer cluster.
+#
+# Start each agent with --dashboard IP:7373, and save the cluster's read-only token:
+#   peer token --metrics -q > /etc/prometheus/peer-token
+rule_files:
+  - peer.rules.yml
+
+scrape_configs:
+  - job_name: peer
+    authorization:
+      credentials_file: /etc/prometheus/peer-token
+    static_configs:
+      - targets: ["node1:7373", "node2:7373", "node3:7373"]
