@@ -1,4 +1,4 @@
-//! What remains on a machine after its node has left the cluster or was removed.
+//! Tests of the files and processes that remain after a node has left or was removed.
 
 use super::harness::{start_pair, start_with_config};
 use crate::support::agent_process::AgentProcess;
