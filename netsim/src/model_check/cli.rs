@@ -1,7 +1,7 @@
 //! The `netsim model` command.
 
 use super::random_walk::run_walks;
-use super::scenarios::{elections_with_restart, exhaustive, large};
+use super::scenarios::{elections_with_restart, exhaustive, large, replacement};
 use super::{Scenario, SearchLimits, search};
 use anyhow::{Result, ensure};
 use std::time::Duration;
@@ -69,9 +69,11 @@ impl Cli {
 pub fn run(cli: &Cli) -> Result<bool> {
     ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
     let (scenarios, secs, walks) = match (&cli.scenario, cli.voters) {
-        (Some(_), _) => {
-            (exhaustive().into_iter().chain([elections_with_restart()]).chain(large()).collect(), cli.secs, cli.walks)
-        }
+        (Some(_), _) => (
+            exhaustive().into_iter().chain([elections_with_restart(), replacement()]).chain(large()).collect(),
+            cli.secs,
+            cli.walks,
+        ),
         (None, 3) => (exhaustive(), cli.secs, cli.walks),
         (None, _) => (large(), cli.secs.or(Some(60)), cli.walks.or(Some(u64::MAX))),
     };

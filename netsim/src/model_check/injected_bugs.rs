@@ -1,7 +1,7 @@
 //! Checks that the model checker detects each injected bug of the lease protocol.
 
 use super::random_walk::run_walks;
-use super::scenarios::{elections_with_restart, exhaustive, large, quick};
+use super::scenarios::{elections_with_restart, exhaustive, large, quick, replacement};
 use super::{SearchLimits, search};
 use peer_model::injected_bugs::Bug;
 
@@ -36,7 +36,7 @@ pub fn find_violation(scenario: &str) -> Option<(&'static str, usize)> {
     let search_result = quick()
         .into_iter()
         .chain(exhaustive())
-        .chain([elections_with_restart()])
+        .chain([elections_with_restart(), replacement()])
         .filter(|s| s.name == scenario)
         .find_map(|s| {
             let (invariant, trace) = search(s, SearchLimits::default()).violation?;

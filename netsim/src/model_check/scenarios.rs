@@ -117,13 +117,12 @@ pub fn exhaustive() -> Vec<Scenario> {
             views_with_down(3, &[]),
             Bounds { elections: 1, candidates: 1, proposals: 3, ..BASE_BOUNDS },
         ),
-        with_reconfig(
-            "replacement",
-            "three voters and a spare; the leader sees another voter as down and replaces it",
-            3,
-            views_with_down(4, &[(0, 2), (1, 0), (2, 1), (3, 0)]),
-            Bounds { elections: 1, candidates: 1, proposals: 2, ..BASE_BOUNDS },
-        ),
+        Scenario {
+            name: "removal",
+            description: "three voters and a spare; the leader sees another voter as removed and drops it",
+            down_nodes_are_removed: true,
+            ..replacement()
+        },
         with_removals(
             "shrinking",
             "three voters and no spare; the leader sees another voter as removed and shrinks the set to itself",
@@ -137,6 +136,20 @@ pub fn exhaustive() -> Vec<Scenario> {
             Bounds { elections: 2, proposals: 2, ..BASE_BOUNDS },
         ),
     ]
+}
+
+/// Returns a scenario in which the leader proposes to add a spare in place of a failed voter.
+///
+/// Committing that change needs a third proposal, which is beyond these bounds. The scenario is
+/// therefore used only for injected bugs. Random walks cover complete replacements.
+pub fn replacement() -> Scenario {
+    with_reconfig(
+        "replacement",
+        "three voters and a spare; the leader sees another voter as down and proposes to replace it",
+        3,
+        views_with_down(4, &[(0, 2), (1, 0), (2, 1), (3, 0)]),
+        Bounds { elections: 1, candidates: 1, proposals: 2, ..BASE_BOUNDS },
+    )
 }
 
 /// Returns a scenario with two candidates and a restart, for injected bugs that need both.

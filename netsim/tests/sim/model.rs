@@ -38,8 +38,8 @@ fn invariants_hold_when_voter_set_grows() {
 }
 
 #[test]
-fn invariants_hold_when_voter_is_replaced() {
-    check_scenario("replacement");
+fn invariants_hold_when_voter_is_removed() {
+    check_scenario("removal");
 }
 
 #[test]
