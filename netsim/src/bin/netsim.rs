@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use netsim::sim::coverage::Coverage;
 use netsim::sim::detection_rates::DetectionRates;
+use netsim::sim::exemptions::Exemption;
 use netsim::sim::generate::{self, Profile, RunSize};
 use netsim::sim::plan::{MAX_NODES, MAX_SECS, Plan};
 use netsim::sim::run::{Outcome, TraceLevel, run};
@@ -78,6 +79,9 @@ struct PlanArgs {
     /// Inject the known bug with this name (requires `--features inject-bugs`)
     #[arg(long, value_name = "BUG")]
     inject: Option<String>,
+    /// Switch off one exemption, so that its known limitation causes a violation
+    #[arg(long, value_name = "EXEMPTION")]
+    without_exemption: Option<Exemption>,
 }
 
 #[derive(clap::Args)]
@@ -237,7 +241,9 @@ fn generate_plan(seed: u64, plan_args: &PlanArgs) -> Result<Plan> {
     let Some(profile) = Profile::parse(&plan_args.profile) else {
         bail!("--profile {} only works with `netsim sweep`: choose a single profile", plan_args.profile)
     };
-    Ok(generate::generate_plan(seed, profile, RunSize { nodes: plan_args.nodes as usize, secs: plan_args.secs }))
+    let plan =
+        generate::generate_plan(seed, profile, RunSize { nodes: plan_args.nodes as usize, secs: plan_args.secs });
+    Ok(Plan { without_exemption: plan_args.without_exemption, ..plan })
 }
 
 fn summarize(outcome: &Outcome) -> String {
@@ -437,6 +443,8 @@ struct SweepTotals {
     node_secs: u64,
     runs: u64,
     probes: Coverage,
+    /// For each exemption, the number of runs that used it, and the first of them.
+    exemptions: BTreeMap<Exemption, (u64, String)>,
     /// The highest number of events in one run, and the seed of that run.
     most_events: (u64, u64),
     convergence_secs: Vec<u64>,
@@ -477,7 +485,9 @@ fn sweep(args: &SweepArgs) -> Result<()> {
             let outcome = run(&plan, TraceLevel::Off);
             let replay = || {
                 let PlanArgs { profile, nodes, secs, .. } = plan_args;
-                format!("netsim replay {seed} --profile {profile} --nodes {nodes} --secs {secs}")
+                let without =
+                    plan.without_exemption.map(|e| format!(" --without-exemption {}", e.name())).unwrap_or_default();
+                format!("netsim replay {seed} --profile {profile} --nodes {nodes} --secs {secs}{without}")
             };
             if outcome.violation.is_some() {
                 failures.fetch_add(1, Ordering::Relaxed);
@@ -499,6 +509,13 @@ fn sweep(args: &SweepArgs) -> Result<()> {
             total.requests += outcome.requests;
             total.failed_requests += outcome.failed_requests;
             total.probes.add(&outcome.coverage);
+            for exemption in outcome.exemptions {
+                total
+                    .exemptions
+                    .entry(exemption)
+                    .or_insert_with(|| (0, format!("seed {seed} of {}", plan.profile)))
+                    .0 += 1;
+            }
             total.most_events = total.most_events.max((outcome.events, seed));
             total.convergence_secs.push(outcome.convergence_secs);
             for (invariant, secs) in outcome.recovery_secs {
@@ -546,6 +563,13 @@ fn sweep(args: &SweepArgs) -> Result<()> {
             "recovery time after the faults: {invariant} took {median} s (p50), {max_secs} s (max) in {runs} runs"
         );
     }
+    println!("runs that used an exemption (each is a known limitation; see netsim/seeds/limitations):");
+    for exemption in Exemption::ALL {
+        let (runs, first) =
+            total.exemptions.get(exemption).map_or((0, "none"), |(runs, first)| (*runs, first.as_str()));
+        println!("{runs:>8} {} (first: {first})", exemption.name());
+    }
+    println!("coverage probes:");
     for (name, count) in &total.probes.0 {
         println!("{count:>8} {name}");
     }

@@ -150,6 +150,7 @@ fn task(number: u128, slot: u32) -> Task {
         updated: WallTime(0),
         replaces: None,
         in_rollout: true,
+        is_provisional: false,
         message: String::new(),
         addresses: Default::default(),
     }

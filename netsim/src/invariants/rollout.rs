@@ -13,11 +13,12 @@ use peer_model::record::{RevisionId, Stamp};
 use peer_model::rollout::Rollout;
 use peer_model::spec::{self, Order, UpdateConfig};
 use peer_model::task::{Slot, Task};
+use peer_model::volume::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The leader's stop reasons that are not replacements, and so do not use the disruption budget.
 const NON_REPLACEMENT_REASONS: &[&str] =
-    &["its node is down", "scaled down", "service removed", "another task has its slot"];
+    &["its node is down", "scaled down", "service removed", "another task has its slot", VOLUME_STOP_REASON];
 
 /// The leader's stop reasons that mean that the slot itself is no longer desired.
 const SLOT_REMOVED_REASONS: &[&str] = &["scaled down", "service removed"];
@@ -73,8 +74,6 @@ pub struct DisruptionBudgets {
     disrupted: BTreeMap<(ServiceId, Slot), u64>,
     /// Tasks whose slot was removed, and the tasks that they were replacing.
     in_removed_slot: BTreeSet<TaskId>,
-    /// Replacements that the leader cancelled. See [`DisruptionBudgets::mark_cancelled`].
-    cancelled: BTreeSet<TaskId>,
 }
 
 impl DisruptionBudgets {
@@ -88,7 +87,8 @@ impl DisruptionBudgets {
         let effective_parallelism =
             |c: &UpdateConfig| if c.parallelism == 0 { u64::MAX } else { u64::from(c.parallelism) };
         let parallelism = effective_parallelism(&parsed.update).max(effective_parallelism(&parsed.rollback));
-        let always_starts_first = [parsed.update.order, parsed.rollback.order] == [Some(Order::StartFirst); 2];
+        let always_starts_first =
+            [parsed.update.order, parsed.rollback.order] == [Some(Order::StartFirst); 2] && !parsed.binds_volumes();
         let initial = Policy { parallelism: 0, start_first: true, drains_start_first: true };
         let policy = self.policies.entry(service).or_insert(initial);
         policy.parallelism = policy.parallelism.max(parallelism);
@@ -115,7 +115,7 @@ impl DisruptionBudgets {
         let Some(policy) = self.policies.get(&task.service).copied() else { return Vec::new() };
         let parallelism = policy.parallelism;
         let is_slot_removed = task.replaces.iter().chain([&task.id]).any(|id| self.in_removed_slot.contains(id));
-        if is_slot_removed || self.cancelled.contains(&task.id) {
+        if is_slot_removed {
             return Vec::new();
         }
         let mut violations = Vec::new();
@@ -151,16 +151,6 @@ impl DisruptionBudgets {
         if SLOT_REMOVED_REASONS.contains(&task.message.as_str()) {
             self.in_removed_slot.extend(task.replaces.into_iter().chain([task.id]));
         }
-    }
-
-    /// Exempts a replacement that the leader cancelled while neither it nor the old task was
-    /// reported as running.
-    ///
-    /// The replacement may start serving while the stop order is in transit. This is accepted,
-    /// because otherwise an update to a working revision would have to wait until the broken
-    /// revision times out.
-    pub fn mark_cancelled(&mut self, replacement: TaskId) {
-        self.cancelled.insert(replacement);
     }
 
     /// Removes the slots that no longer count against the budget: those that are served again, are

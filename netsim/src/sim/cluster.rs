@@ -8,6 +8,7 @@ use super::clock::MS;
 use super::context::Context;
 use super::disk::Writes;
 use super::event::{EngineSimEvent, SimEvent};
+use super::exemptions::Exemption;
 use super::metrics::{self, Metrics};
 use super::net::Net;
 use super::node::Nodes;
@@ -68,10 +69,13 @@ impl Cluster {
         if let Some(secs) = plan.conditions.tombstone_retention_s {
             timing.tombstone_retention = Duration::from_secs(secs);
         }
+        if let Some(secs) = plan.conditions.rebalance_delay_s {
+            timing.rebalance_delay = Duration::from_secs(secs);
+        }
         Self {
             id: ClusterId::from_u128(rng.next_u128()),
             net: Net::new(plan),
-            check: Checkers::new(nodes.len(), timing.tombstone_retention),
+            check: Checkers::new(nodes.len(), &timing),
             timing,
             nodes,
             requests: Requests::default(),
@@ -99,6 +103,7 @@ impl Cluster {
         }
         if self.nodes[n].starts_from_snapshot
             && (self.is_cut_from_any_node(n) || self.only_crashed_leader_has_last_term(n))
+            && ctx.is_exempt(Exemption::RestoredNodeIsolated)
         {
             return ctx.schedule_in(500 * MS, SimEvent::Start { node: n });
         }
@@ -297,7 +302,10 @@ impl Cluster {
         match notice {
             Notice::Removed => self.nodes[n].removal_noticed = true,
             Notice::LeaseLost { .. } => check::lease::check_lease_lost(ctx, &self.nodes, n),
-            Notice::NodeUp(node) => self.check.membership.check_liveness_notice(ctx, &self.nodes, n, node, true),
+            Notice::NodeUp(node) => {
+                self.check.rebalance.record_node_up(n, node, ctx.now);
+                self.check.membership.check_liveness_notice(ctx, &self.nodes, n, node, true);
+            }
             Notice::NodeDown(node) => {
                 if let Some(metrics) = &mut self.metrics {
                     metrics.downs.push((ctx.now, n, node));
@@ -429,6 +437,7 @@ impl Cluster {
         let result = engine.execute(ctx, host, operation);
         if let Some(task) = starting.and_then(|name| running_task(&self.nodes, name)) {
             check::tasks::check_started(ctx, &self.nodes, n, task);
+            self.check.volumes.check_started(ctx, &mut self.nodes, n, task);
         }
         result
     }

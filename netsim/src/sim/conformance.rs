@@ -39,6 +39,7 @@ impl DriverHarness {
             client_interval_ms: 0,
             keep_nodes_down: false,
             tombstone_retention_s: None,
+            rebalance_delay_s: None,
             nodes_without_router: (0..nodes).collect(),
             router_stall_permille: 0,
         };
@@ -47,6 +48,7 @@ impl DriverHarness {
             profile: "rig".to_owned(),
             description: String::new(),
             invariant: String::new(),
+            without_exemption: None,
             nodes,
             // The fault phase never ends.
             secs: u64::MAX / (2 * SECOND),

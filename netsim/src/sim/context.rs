@@ -4,8 +4,10 @@ use super::clock::SECOND;
 use super::coverage::Coverage;
 use super::event::SimEvent;
 use super::event_queue::EventQueue;
+use super::exemptions::Exemption;
 use super::trace::{TimelineEvent, Trace};
 use crate::invariants::Violation;
+use std::collections::BTreeSet;
 
 /// Time after a fault during which the cluster does not yet count as fault-free.
 const RECOVERY_PERIOD_US: u64 = 45 * SECOND;
@@ -40,6 +42,10 @@ pub struct Context {
     pub disconnected_until: u64,
     /// The coverage probes reached so far.
     pub coverage: Coverage,
+    /// The exemptions that this run has used.
+    pub exemptions: BTreeSet<Exemption>,
+    /// The exemption that the plan switches off.
+    pub without_exemption: Option<Exemption>,
     /// The event log.
     pub trace: Trace,
     /// The first violation, which ends the run.
@@ -84,6 +90,16 @@ impl Context {
     /// starting.
     pub fn is_fault_free(&self) -> bool {
         self.now >= self.disturbed_until && self.now > 10 * SECOND
+    }
+
+    /// Returns whether an exemption applies, and records its use. Call it only if the result changes
+    /// the run or suppresses a violation.
+    pub fn is_exempt(&mut self, exemption: Exemption) -> bool {
+        let applies = self.without_exemption != Some(exemption);
+        if applies && self.exemptions.insert(exemption) {
+            self.log(None, || format!("exemption: {}", exemption.name()));
+        }
+        applies
     }
 
     /// Adds a line to the event log. `node` is `None` for a cluster-wide event.

@@ -55,6 +55,13 @@ pub const ALL: &[&str] = &[
     "a task was replaced because it lost its address",
     "a task was waiting for an address",
     "an address was reused by another task",
+    "a volume was copied to another node",
+    "a volume was released",
+    "a task started on moved data",
+    "a provisional replica was started",
+    "a provisional replica was adopted",
+    "the leader rebalanced a service by itself",
+    "an operator rebalanced a service",
 ];
 
 /// The probe for a detected disk rollback. Only the `rewind` profile can reach it.

@@ -94,6 +94,11 @@ impl Container {
         matches!(self.state, ContainerState::Running { .. })
     }
 
+    /// Returns the name of the container's volume. A simulated container has at most one.
+    pub fn volume(&self) -> Option<&str> {
+        self.plan.spec.container.mounts.first()?.source.as_deref()
+    }
+
     /// Returns whether the container would serve a request at `now`.
     pub fn serves(&self, now: u64) -> bool {
         self.is_running()
@@ -166,6 +171,8 @@ pub struct Engine {
     pub hung_until: u64,
     /// The containers by name.
     pub containers: BTreeMap<String, Container>,
+    /// The version of the data in each volume. Every start of a container on the volume changes it.
+    pub volumes: BTreeMap<String, u64>,
     pending: BTreeMap<u64, PendingOp>,
     /// Completion time of the last operation on each container. Operations on one container run in
     /// order, even across agent restarts.
@@ -200,6 +207,7 @@ impl Engine {
             mean_latency_us,
             hung_until: 0,
             containers: BTreeMap::new(),
+            volumes: BTreeMap::new(),
             pending: BTreeMap::new(),
             busy_until: BTreeMap::new(),
             last_op_number: 0,
@@ -219,6 +227,7 @@ impl Engine {
     /// Removes all containers, images and pending operations, as on a new machine.
     pub fn wipe(&mut self) {
         self.containers.clear();
+        self.volumes.clear();
         self.images.clear();
         self.pending.clear();
         self.busy_until.clear();
@@ -241,6 +250,11 @@ impl Engine {
     /// Returns the container with this name if it is running.
     pub fn running_container(&self, name: &str) -> Option<&Container> {
         self.containers.get(name).filter(|c| c.is_running())
+    }
+
+    /// Returns the running containers that mount a volume.
+    pub fn users_of(&self, volume: &str) -> impl Iterator<Item = &Container> {
+        self.containers.values().filter(move |c| c.is_running() && c.volume() == Some(volume))
     }
 
     /// Returns the running containers of a task.

@@ -5,6 +5,7 @@ use super::clock::{MS, SECOND};
 use super::cluster::Cluster;
 use super::context::Context;
 use super::event::SimEvent;
+use super::exemptions::Exemption;
 use super::node::{Node, Nodes};
 use super::plan::{Fault, Plan, PlannedFault, Stall};
 use super::trace::TimelineEvent;
@@ -41,6 +42,8 @@ impl FaultInjector {
         let fault = self.faults[fault_index].fault.clone();
         let node_count = cluster.nodes.len();
         let duration_us = fault.duration_ms() * MS;
+        let is_checked = matches!(fault, Fault::PowerOffOthers { .. }) && ctx.is_fault_free();
+        cluster.check.survivors.record_fault(ctx.now, is_checked.then_some(duration_us));
         ctx.mark_disturbed(duration_us);
         if fault.disrupts_communication() {
             ctx.mark_disconnected(duration_us);
@@ -54,6 +57,11 @@ impl FaultInjector {
             Fault::CrashLeader { .. } => {
                 if let Some(node) = cluster.nodes.leader(ctx.now) {
                     crash(ctx, cluster, node, duration_us, false);
+                }
+            }
+            Fault::PowerOffOthers { survivors, .. } => {
+                for node in (0..node_count).filter(|n| survivors.iter().all(|survivor| survivor % node_count != *n)) {
+                    crash(ctx, cluster, node, duration_us, true);
                 }
             }
             Fault::Restart { node, .. } => restart(ctx, cluster, node % node_count, duration_us),
@@ -282,15 +290,16 @@ fn hang_engine(ctx: &mut Context, cluster: &mut Cluster, n: usize, duration_us: 
 
 /// Powers a machine off, restores its disk from a snapshot, and starts it after `down_us`.
 fn roll_back_disk(ctx: &mut Context, cluster: &mut Cluster, n: usize, min_age_us: u64, down_us: u64) {
-    if cluster.nodes[n].gone || cannot_recover_promises(cluster, n) {
+    if cluster.nodes[n].gone || cannot_recover_promises(cluster, n) && ctx.is_exempt(Exemption::RestoreWithoutVoters) {
         return;
     }
     cluster.stop_process(ctx, n, false, true);
     let node = &mut cluster.nodes[n];
-    node.disk.restore_snapshot(ctx.now, min_age_us);
-    node.was_restored = true;
-    node.starts_from_snapshot = true;
-    cluster.check.on_disk_restored(node);
+    if node.disk.restore_snapshot(ctx.now, min_age_us) {
+        node.was_restored = true;
+        node.starts_from_snapshot = true;
+        cluster.check.on_disk_restored(node);
+    }
     ctx.schedule_in(down_us, SimEvent::Start { node: n });
 }
 
@@ -300,7 +309,12 @@ fn roll_back_disk(ctx: &mut Context, cluster: &mut Cluster, n: usize, min_age_us
 fn start_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, n: usize, offset_ms: i64) -> bool {
     let is_ahead = offset_ms > 0;
     let other_jump_active = cluster.nodes.iter().any(|node| node.clock_jump_ms != 0 || node.writes_rejected);
-    if other_jump_active || cluster.nodes[n].core.is_none() || (is_ahead && !quorum_survives_without(cluster, n, &[])) {
+    if cluster.nodes[n].core.is_none()
+        || cluster.nodes[n].clock_jump_ms != 0
+        || cluster.nodes[n].writes_rejected
+        || other_jump_active && ctx.is_exempt(Exemption::SeveralWrongClocks)
+        || is_ahead && !may_destroy(ctx, cluster, n)
+    {
         return false;
     }
     ctx.coverage.hit(if is_ahead { "a wall clock was days ahead" } else { "a wall clock was days behind" });
@@ -321,7 +335,7 @@ fn end_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, fault_index: u
         }
     } else if cluster.nodes[n].gone {
         cluster.nodes[n].writes_rejected = false;
-    } else if cluster.nodes[n].writes_rejected {
+    } else if cluster.nodes[n].writes_rejected && ctx.is_exempt(Exemption::ClockWasAhead) {
         replace_machine(ctx, cluster, n, SECOND);
         if cluster.nodes[n].writes_rejected {
             ctx.mark_disturbed(SECOND);
@@ -332,12 +346,16 @@ fn end_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, fault_index: u
 
 /// Replaces a machine with an empty one if a quorum survives without it.
 fn replace_machine(ctx: &mut Context, cluster: &mut Cluster, n: usize, duration_us: u64) {
-    if cluster.nodes[n].gone || cluster.nodes[n].generation == 0 || !quorum_survives_without(cluster, n, &[]) {
+    if cluster.nodes[n].gone || cluster.nodes[n].generation == 0 || !may_destroy(ctx, cluster, n) {
         return;
     }
     cluster.replace_machine(ctx, n);
     ctx.coverage.hit("a machine was replaced by one with an empty disk");
     ctx.schedule_in(duration_us, SimEvent::Start { node: n });
+}
+
+fn may_destroy(ctx: &mut Context, cluster: &Cluster, n: usize) -> bool {
+    quorum_survives_without(cluster, n, &[]) || !ctx.is_exempt(Exemption::QuorumLoss)
 }
 
 fn crash(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u64, power_loss: bool) {
@@ -375,6 +393,9 @@ pub fn remove_replaced(ctx: &mut Context, cluster: &mut Cluster) {
         matches!(value, Some(Value::NodeSpec(spec)) if spec.removed)
     };
     let remaining: Vec<NodeId> = cluster.nodes.replaced.iter().copied().filter(|id| !is_removed(id)).collect();
+    if remaining.is_empty() || !ctx.is_exempt(Exemption::LostMachinesAfterRestore) {
+        return;
+    }
     for id in remaining {
         cluster.request(ctx, node, Request::RemoveNode { id, force: true }, None);
     }
@@ -396,6 +417,9 @@ pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
             })
     };
     let Some((n, _)) = cluster.nodes.running_cores().find(is_stranded) else { return };
+    if !ctx.is_exempt(Exemption::StrandedNode) {
+        return;
+    }
     ctx.log(Some(n), || "powered off: it was removed and has no member to contact".to_owned());
     cluster.nodes[n].gone = true;
     cluster.stop_process(ctx, n, false, true);

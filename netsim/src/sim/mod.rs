@@ -10,9 +10,10 @@
 //! From the top down:
 //!
 //! - `world` is the event loop. Start reading there.
-//! - `workload`, `faults` and `clients` act on the cluster from outside.
+//! - `workload`, `volumes`, `faults` and `clients` act on the cluster from outside.
 //! - `cluster` runs the cores and executes their effects.
 //! - `check` holds the invariant checks.
+//! - [`exemptions`] lists the known limitations that the checks allow.
 //! - `net` and `node` simulate the network and the machines. A machine has a `clock`, a `disk`, an
 //!   `engine`, a `mesh`, a `router` and `standalone` containers.
 //! - `context` holds the time, the queue of `event`s and the results of the run.
@@ -32,6 +33,7 @@ mod disk;
 mod engine;
 mod event;
 mod event_queue;
+pub mod exemptions;
 mod faults;
 pub mod generate;
 mod mesh;
@@ -49,5 +51,6 @@ mod spec;
 mod standalone;
 pub mod timeline;
 pub mod trace;
+mod volumes;
 mod workload;
 mod world;

@@ -285,6 +285,8 @@ impl Nodes {
         node.correct_clock();
         node.clock.reset_max_offset();
         node.writes_rejected = false;
+        node.was_restored = false;
+        node.starts_from_snapshot = false;
         node.disk.wipe();
         node.engine.wipe();
         node.router.reset();

@@ -3,6 +3,7 @@
 //! A plan is generated from a seed (see [`super::generate`]) or read from a TOML file. It fully
 //! determines the run, so a run can be replayed, shrunk and kept as a regression test.
 
+use super::exemptions::Exemption;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of the fault phase: one day.
@@ -28,6 +29,9 @@ pub struct Plan {
     /// For a regression plan, the id of the invariant that the bug violated.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub invariant: String,
+    /// The exemption that does not apply to this run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without_exemption: Option<Exemption>,
     /// Number of nodes at the start, from 1 to [`MAX_NODES`].
     pub nodes: usize,
     /// Length of the fault phase in seconds, from 1 to [`MAX_SECS`]. The cluster must converge
@@ -71,6 +75,10 @@ pub struct Conditions {
     /// How long tombstones are kept. `None` uses the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tombstone_retention_s: Option<u64>,
+    /// How long a node must be ready before automatic rebalancing uses it. `None` uses the production
+    /// default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_delay_s: Option<u64>,
     /// Indexes of the nodes that do not take part in the cluster network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes_without_router: Vec<usize>,
@@ -172,6 +180,30 @@ pub enum Op {
         /// The container's name.
         container: String,
     },
+    /// Moves a volume, as `peer volume move` does. The node that receives the request coordinates.
+    MoveVolume {
+        /// The volume's name.
+        volume: String,
+        /// Index of the destination.
+        target: usize,
+        /// How long the copy takes.
+        copy_ms: u64,
+    },
+    /// Deletes a volume's binding.
+    ReleaseVolume {
+        /// The volume's name.
+        volume: String,
+    },
+    /// Evens out a service's tasks.
+    Rebalance {
+        /// The service's name.
+        service: String,
+    },
+    /// Sets the cluster's rebalancing policy.
+    RebalancePolicy {
+        /// `off`, `spread` or `even`.
+        to: String,
+    },
 }
 
 /// The settings of a network.
@@ -241,6 +273,9 @@ pub struct ServiceParams {
     /// Whether the service's names resolve to its tasks instead of a virtual IP.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dns_round_robin: bool,
+    /// The name of a node-local volume that the tasks write to. It may contain templates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
     /// The service's networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkAttachment>,
@@ -265,6 +300,7 @@ impl ServiceParams {
             stop_after_disconnect_s: 0,
             omit_update_config: false,
             dns_round_robin: false,
+            volume: None,
             networks: Vec::new(),
         }
     }
@@ -318,6 +354,13 @@ pub enum Fault {
     },
     /// Kills the current leader's process and starts it again later.
     CrashLeader {
+        /// Downtime before the next start.
+        down_ms: u64,
+    },
+    /// Cuts the power of all machines except the survivors.
+    PowerOffOthers {
+        /// Indexes of the machines that keep running.
+        survivors: Vec<usize>,
         /// Downtime before the next start.
         down_ms: u64,
     },
@@ -586,6 +629,7 @@ impl Fault {
         match self {
             Partition { from, to, .. } => from.iter().chain(to).copied().collect(),
             StaggeredStalls { stalls } => stalls.iter().map(|stall| stall.node).collect(),
+            PowerOffOthers { survivors, .. } => survivors.clone(),
             Crash { node, .. } | Restart { node, .. } | Pause { node, .. } | SlowProcess { node, .. } => vec![*node],
             ClockJump { node, .. } | DiskSlow { node, .. } | DiskFull { node, .. } | DiskRollback { node, .. } => {
                 vec![*node]
@@ -609,6 +653,7 @@ impl Fault {
         match self {
             Crash { down_ms, .. }
             | CrashLeader { down_ms }
+            | PowerOffOthers { down_ms, .. }
             | Restart { down_ms, .. }
             | DiskRollback { down_ms, .. } => *down_ms,
             IsolateLeaderCrashOthers { duration_ms, .. }

@@ -1,6 +1,7 @@
 //! Runs a plan and collects the result.
 
 use super::coverage::Coverage;
+use super::exemptions::Exemption;
 use super::plan::Plan;
 use super::trace::Trace;
 use super::world::World;
@@ -32,6 +33,8 @@ pub struct Outcome {
     pub bytes: u64,
     /// The coverage probes that the run reached.
     pub coverage: Coverage,
+    /// The exemptions that the run used.
+    pub exemptions: std::collections::BTreeSet<Exemption>,
     /// The event log as text. Empty with [`TraceLevel::Off`].
     pub trace_text: String,
     /// The structured event log, from which the timeline is drawn. Empty with [`TraceLevel::Off`].
@@ -95,6 +98,7 @@ pub fn run(plan: &Plan, trace_level: TraceLevel) -> Outcome {
             String::new()
         },
         coverage: std::mem::take(&mut world.ctx.coverage),
+        exemptions: std::mem::take(&mut world.ctx.exemptions),
         trace: std::mem::take(&mut world.ctx.trace),
     }
 }

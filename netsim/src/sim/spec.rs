@@ -56,6 +56,10 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
     if params.stop_after_disconnect_s != 0 {
         spec["Labels"] = json!({STOP_AFTER_DISCONNECT_LABEL: format!("{}s", params.stop_after_disconnect_s)});
     }
+    if let Some(volume) = &params.volume {
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{"Type": "volume", "Source": volume, "Target": "/data"}]);
+    }
     if params.health_check {
         spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({
             "Test": ["CMD", "check"], "Interval": 1_000 * NANOS_PER_MS, "Timeout": 1_000 * NANOS_PER_MS, "Retries": 3,
@@ -116,6 +120,7 @@ mod tests {
             stop_after_disconnect_s: 0,
             omit_update_config: false,
             dns_round_robin: false,
+            volume: Some("data-{{.Task.Slot}}".into()),
             networks: vec![NetworkAttachment { network: "front".into(), aliases: vec!["app".into()] }],
         };
         let first = spec_json("web", &params);

@@ -6,9 +6,11 @@ use super::clock::MS;
 use super::cluster::Cluster;
 use super::context::Context;
 use super::event::SimEvent;
+use super::exemptions::Exemption;
 use super::plan::{NetworkParams, Op, Plan, PlannedOp};
 use super::requests::PendingRequest;
 use super::spec;
+use super::volumes::{self, VolumeMoves};
 use peer_core::io::Request;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::network::NetworkSettings;
@@ -23,6 +25,8 @@ pub struct Workload {
     initial_nodes: usize,
     /// Requests that will be sent again, by operation index.
     retries: BTreeMap<usize, (Request, Key)>,
+    /// The volume moves in progress.
+    pub moves: VolumeMoves,
 }
 
 impl Workload {
@@ -31,7 +35,12 @@ impl Workload {
         for (index, op) in plan.ops.iter().enumerate() {
             ctx.schedule_at(op.at_ms * MS, SimEvent::Op(index));
         }
-        Self { ops: plan.ops.clone(), initial_nodes: plan.nodes, retries: BTreeMap::new() }
+        Self {
+            ops: plan.ops.clone(),
+            initial_nodes: plan.nodes,
+            retries: BTreeMap::new(),
+            moves: VolumeMoves::default(),
+        }
     }
 
     /// Runs an operation that is not part of the plan.
@@ -59,6 +68,10 @@ impl Workload {
                 ctx.log(None, || format!("operator: {:?}", planned.op));
                 return cluster.nodes.iter_mut().for_each(|node| _ = node.standalone.containers.remove(container));
             }
+            Op::MoveVolume { volume, target, copy_ms } => {
+                return self.moves.start(ctx, cluster, node, volume, *target, *copy_ms);
+            }
+            Op::ReleaseVolume { volume } => return volumes::release(ctx, cluster, node, volume),
             _ => {}
         }
         let Some((request, key)) = build_request(cluster, node, &planned.op) else {
@@ -66,7 +79,7 @@ impl Workload {
             return;
         };
         if matches!(planned.op, Op::RemoveNode { .. }) {
-            if is_removal_unsafe(cluster, node) {
+            if is_removal_unsafe(cluster, node) && ctx.is_exempt(Exemption::RemovalDuringFailure) {
                 ctx.log(Some(node), || format!("operator: skips {:?}, because it could lose the quorum", planned.op));
                 return;
             }
@@ -86,7 +99,7 @@ impl Workload {
         let Some((request, key)) = self.retries.remove(&op_index).filter(|_| !ctx.faults_ended) else { return };
         let Some(node) = cluster.nodes.first_responsive(self.ops[op_index].node + 1, ctx.now) else { return };
         if matches!(request, Request::RemoveNode { .. }) {
-            if is_removal_unsafe(cluster, node) {
+            if is_removal_unsafe(cluster, node) && ctx.is_exempt(Exemption::RemovalDuringFailure) {
                 return;
             }
             ctx.mark_disturbed(0);
@@ -124,6 +137,9 @@ pub fn recreate_missing_network(ctx: &mut Context, cluster: &mut Cluster) {
     let names = specs.flat_map(|spec| &spec.task.container.networks).map(|reference| &reference.target);
     let exists = |name: &String| store.objects(ObjectKind::Network).any(|network| network.name == *name);
     let Some(name) = names.filter(|name| !exists(name)).min() else { return };
+    if !ctx.is_exempt(Exemption::RemovedNetworkInUse) {
+        return;
+    }
     let op = Op::CreateNetwork { network: name.clone(), spec: NetworkParams::default() };
     ctx.log(Some(leader), || format!("operator: {op:?}"));
     if let Some((request, _)) = build_request(cluster, leader, &op) {
@@ -207,7 +223,16 @@ fn build_request(cluster: &Cluster, node: usize, op: &Op) -> Option<(Request, Ke
             let settings = NetworkSettings { address_pools, subnet_prefix_len, encrypted, direct_ports: false };
             (Request::SetNetworkSettings(settings), Key::NetworkSettings)
         }
+        Op::Rebalance { service } => {
+            // A request that moves nothing writes nothing, so there is no write to check.
+            let (id, store) = (id(service), core.inspect().store());
+            let is_idle = store.rebalances().all(|rebalance| rebalance.service != id || rebalance.moves.is_empty());
+            core.query().rebalance_plan(&[id]).pop()?.ok().filter(|moves| is_idle && !moves.is_empty())?;
+            (Request::Rebalance { id }, Key::Rebalance(id))
+        }
+        Op::RebalancePolicy { to } => (Request::SetRebalancePolicy(to.parse().ok()?), Key::RebalancePolicy),
         Op::Join | Op::RunContainer { .. } | Op::RemoveContainer { .. } => return None,
+        Op::MoveVolume { .. } | Op::ReleaseVolume { .. } => return None,
         Op::RemoveNode { target: n } => {
             let id = target(*n)?;
             (Request::RemoveNode { id, force: true }, Key::NodeSpec(id))

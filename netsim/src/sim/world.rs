@@ -29,7 +29,7 @@ use super::faults::{self, FaultInjector};
 use super::metrics::Metrics;
 use super::plan::Plan;
 use super::workload::{self, Workload};
-use super::{router, standalone};
+use super::{router, standalone, volumes};
 use peer_core::io::{Event, MeshEvent};
 
 /// The complete state of a simulation.
@@ -71,6 +71,7 @@ impl World {
 
     fn with_start_times(plan: &Plan, start_time: impl Fn(usize) -> u64) -> Self {
         let mut ctx = Context::default();
+        ctx.without_exemption = plan.without_exemption;
         let cluster = Cluster::new(plan);
         for node in 0..cluster.nodes.len() {
             ctx.schedule_at(start_time(node), SimEvent::Start { node });
@@ -185,10 +186,12 @@ impl World {
             standalone::synchronize(ctx, &mut cluster.nodes[n]);
         }
         cluster.check.each_second(ctx, &mut cluster.nodes);
+        self.workload.moves.advance(ctx, cluster);
         if ctx.faults_ended {
             faults::remove_replaced(ctx, cluster);
             faults::power_off_stranded_node(ctx, cluster);
             workload::recreate_missing_network(ctx, cluster);
+            volumes::release_lost(ctx, cluster);
             self.convergence.check(ctx, &cluster.nodes, &cluster.check);
         } else if ctx.now >= self.faults_end_at {
             self.faults.end_all(ctx, cluster);

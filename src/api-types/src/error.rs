@@ -72,6 +72,8 @@ string_enum! {
         Network = "network",
         /// An API client that has a certificate.
         Client = "client",
+        /// A node-local volume.
+        Volume = "volume",
     }
 }
 

@@ -7,6 +7,7 @@ use crate::io::{Boot, Effect, FirstBoot};
 use crate::leader::Leader;
 use crate::local::{LocalDescription, LocalTasks, PermitClient};
 use crate::outbox::Outbox;
+use crate::planning::ProvisionalReplicas;
 use crate::replication::Replication;
 use crate::requests::PendingWrites;
 use crate::routing::{Deregistrations, Routes};
@@ -90,14 +91,16 @@ impl Core {
             rng: ChaCha8Rng::seed_from_u64(seed),
             replication: Replication::new(now.mono),
             pending_writes: PendingWrites::default(),
-            leader: Leader::default(),
-            local: LocalTasks::new(owner, worker),
+            leader: Leader::new(timing.rebalance_delay),
+            provisional: ProvisionalReplicas::default(),
+            local: LocalTasks::new(owner, worker, now.mono),
             permits: PermitClient::default(),
             routes: Routes::new(boot.cluster, me, &boot.network),
             deregistrations: Deregistrations::default(),
             housekeeping: Housekeeping::new(timing.tombstone_retention, now),
             shutdown: Shutdown::default(),
             changes: ChangeTracker::new(now.wall),
+            is_synchronized: false,
             last_now: now,
         };
         // The voter set may change only after a leader has caught up with a majority of the voters.

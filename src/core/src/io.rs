@@ -9,7 +9,9 @@ use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NetworkSupport};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
+use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::{Hlc, RevisionId};
+use peer_model::volume::HoldPurpose;
 use peer_model::wire::message::MemberEntry;
 use peer_network::Change;
 pub use peer_network::NetworkEvent;
@@ -84,6 +86,8 @@ pub struct Timing {
     pub lease_renew_interval: Duration,
     /// The minimum time that a tombstone is kept, even if all nodes have received it.
     pub tombstone_retention: Duration,
+    /// How long a node must have been ready before the leader moves tasks to it by itself.
+    pub rebalance_delay: Duration,
 }
 
 impl Default for Timing {
@@ -97,6 +101,7 @@ impl Default for Timing {
             lease_hold_duration: Duration::from_millis(2_700),
             lease_renew_interval: Duration::from_millis(1_250),
             tombstone_retention: limits::TOMBSTONE_RETENTION,
+            rebalance_delay: limits::REBALANCE_DELAY,
         }
     }
 }
@@ -417,12 +422,47 @@ pub enum Request {
     },
     /// Replaces the cluster's network settings.
     SetNetworkSettings(NetworkSettings),
+    /// Changes the binding of a volume.
+    UpdateVolume {
+        /// The volume's name.
+        name: String,
+        /// The expected `Version.Index` of the binding. `None` means that there is no binding.
+        version: Option<Hlc>,
+        /// The change.
+        change: VolumeChange,
+    },
+    /// Starts the moves that [`crate::Query::rebalance_plan`] returns for a service.
+    Rebalance {
+        /// The service to rebalance.
+        id: ServiceId,
+    },
+    /// Sets when the leader rebalances services by itself.
+    SetRebalancePolicy(RebalancePolicy),
     /// Forms a new voter set from the live nodes. Used when a majority of the voters is permanently
     /// lost.
     Recover,
     /// Shuts down gracefully, as on SIGTERM: releases the lease and notifies the other members.
     /// Containers keep running.
     Stop,
+}
+
+/// A change of a volume's binding.
+///
+/// A move is `Hold`, a copy, and `Bind` with the version of the hold. Each end of the copy must check
+/// that its own [`crate::view::VolumeView::index`] is that version before it touches the volume. The
+/// source must also wait until its view lists no task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VolumeChange {
+    /// Stops the volume's tasks until the hold ends. The leader ends it if this agent stops or
+    /// becomes unreachable. Fails if the volume is already held.
+    Hold(HoldPurpose),
+    /// Ends the hold, and keeps the node.
+    Resume,
+    /// Ends the hold and names the node that has the data now, or creates a binding. Fails for an
+    /// existing binding that is not held.
+    Bind(NodeId),
+    /// Deletes the binding, so that the volume's task may start empty on any node.
+    Release,
 }
 
 /// The result of a [`Request`].

@@ -17,6 +17,7 @@
 //! | `replication` | When and where records are sent |
 //! | `requests` | Validation of operator requests, and the wait for a quorum |
 //! | `leader` | Catching up, committing writes, planning, allocating addresses and granting run permits |
+//! | `planning` | The orchestrator's input, and provisional replicas while there is no leader |
 //! | `local` | This node's tasks, run permits and description |
 //! | `routing` | The route and network tables, and deregistration of tasks before they stop |
 //! | `housekeeping`, `shutdown` | Periodic cleanup, and the agent's exit |
@@ -33,6 +34,7 @@ pub mod io;
 mod leader;
 mod local;
 mod outbox;
+mod planning;
 mod query;
 mod replication;
 mod request_error;
@@ -69,11 +71,12 @@ use requests::Action;
 pub struct Core {
     cluster: ClusterState,
     outbox: outbox::Outbox,
-    /// Shared by `replication` and `leader`.
+    /// Shared by `replication`, `leader` and `provisional`.
     rng: ChaCha8Rng,
     replication: replication::Replication,
     pending_writes: requests::PendingWrites,
     leader: leader::Leader,
+    provisional: planning::ProvisionalReplicas,
     local: local::LocalTasks,
     description: local::LocalDescription,
     permits: local::PermitClient,
@@ -82,6 +85,8 @@ pub struct Core {
     housekeeping: housekeeping::Housekeeping,
     shutdown: shutdown::Shutdown,
     changes: ChangeTracker,
+    /// True once this generation has received all records of another node.
+    is_synchronized: bool,
     /// The time of the latest event. Queries use it as the current time.
     last_now: Now,
 }
@@ -124,6 +129,8 @@ impl Core {
             self.replication.deadline(),
             self.pending_writes.deadline(&self.outbox),
             self.leader.deadline(),
+            self.provisional.deadline(),
+            self.local.sync_deadline(),
             self.local.worker.deadline(),
             self.permits.deadline(),
             self.deregistrations.deadline(),
@@ -200,7 +207,8 @@ impl Core {
     ///
     /// 6. Permit and commit requests come before the leader, which can then respond to its own
     ///    requests in this pass.
-    /// 7. The leader commits writes, plans and grants permits.
+    /// 7. The leader commits writes, plans and grants permits. Without a leader, this node may start
+    ///    provisional replicas.
     /// 8. Routes are published before any deregistration is confirmed. A confirmation waits for the
     ///    latest table version, so that version must already reflect the received records.
     /// 9. Replies come after the routes, because they report port conflicts.
@@ -265,6 +273,12 @@ impl Core {
         let step = self.leader.step(&mut self.cluster, &mut self.rng, &mut self.outbox, now);
         progressed |= step.progressed;
         step.responses.into_iter().for_each(|(node, response)| self.deliver(node, response, now));
+        progressed |=
+            self.provisional.step(&mut self.cluster, self.changes.count(), &mut self.rng, &mut self.outbox, now);
+        if self.local.sync_deadline().is_some_and(|at| at <= now.mono || self.is_synchronized || self.leader.is_ready())
+        {
+            self.local.end_sync_wait(&self.cluster.store, &mut self.cluster.specs, &mut self.outbox, now);
+        }
         let Self { cluster, outbox, routes, deregistrations, local, pending_writes, .. } = self;
         progressed |= routes.publish(cluster, &local.worker, outbox);
         progressed |= deregistrations.finish_confirmed(routes, &cluster.store, &mut local.worker, now);
@@ -377,6 +391,7 @@ impl Core {
             Message::CompareHash { hash } => store.handle_compare_hash(from, hash, now.mono),
             Message::HashMatch { hash } => {
                 if store.handle_hash_match(from, hash) {
+                    self.is_synchronized = true;
                     self.housekeeping.orphans.mark_in_sync(cluster, now.mono);
                 }
             }
@@ -387,6 +402,7 @@ impl Core {
             Message::Delta { nonce, scope, base, mut records, mut up_to, has_more } => {
                 replication::drop_forged_records(from, &mut records, Some(&mut up_to), cluster, outbox);
                 if cluster.store.handle_delta(from, Delta { nonce, scope, base, records, up_to, has_more }, now) {
+                    self.is_synchronized = true;
                     self.leader.delta_merged(from, nonce);
                 }
             }
@@ -417,6 +433,7 @@ impl Core {
             }
             Message::CommitRequest { key, after } => self.leader.handle_commit_request(from, key, after, now.mono),
             Message::Committed(version) => {
+                self.leader.handle_committed(&version);
                 self.pending_writes.handle_committed(&version, (from == cluster.me()).then(|| outbox.last_persist()));
             }
             Message::ClockRequest => cluster.members.send(from, &Message::ClockResponse { wall: now.wall }, outbox),
@@ -559,6 +576,8 @@ impl Core {
                 ));
                 self.cluster.lease.on_disk_restored(now.mono);
             }
+            // The leader repeats its own changes if they are still needed.
+            Output::WritesLost { record, writes } if record.is_automatic() && writes == [record.write_id()] => {}
             Output::WritesLost { record, writes } => {
                 let ClusterState { store, conflicts, .. } = &mut self.cluster;
                 for write in writes.into_iter().filter(|write| !self.pending_writes.informs_client_of(*write)) {
@@ -603,6 +622,9 @@ impl Core {
             Key::Service(id) => {
                 routes.service_changed(id);
                 leader.schedule_plan([id]);
+                if store.volumes().next().is_some() {
+                    local.volumes_changed(store, specs, outbox, now);
+                }
             }
             Key::Rollout(service) => {
                 leader.schedule_plan([service]);
@@ -636,7 +658,12 @@ impl Core {
                 }
             }
             Key::TaskHistoryLimit => leader.schedule_full_plan(),
-            Key::MetricsSalt => {}
+            Key::MetricsSalt | Key::RebalancePolicy => {}
+            Key::Volume(_) => {
+                leader.schedule_full_plan();
+                local.volumes_changed(store, specs, outbox, now);
+            }
+            Key::Rebalance(service) => leader.schedule_plan([service]),
             Key::Cluster | Key::NetworkSettings => {
                 routes.networks_changed();
                 leader.schedule_plan([]);

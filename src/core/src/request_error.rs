@@ -5,7 +5,9 @@ use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::limits;
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
+use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
 use peer_network::allocator::SubnetError;
+use peer_orchestrator::RebalanceError;
 
 const PORTS_FIELD: &str = "EndpointSpec.Ports";
 
@@ -136,6 +138,27 @@ pub enum RequestError {
     /// task.
     #[error("the task history limit cannot exceed {} tasks per replica", limits::MAX_TASK_HISTORY + 1)]
     TaskHistoryTooLong,
+    /// Docker does not accept this name for a volume.
+    #[error("invalid volume name: expected at most {MAX_VOLUME_NAME_BYTES} letters, digits and _ . -")]
+    InvalidVolumeName,
+    /// Another operation holds the volume.
+    #[error("volume {name} is being {} through node {hostname}: wait for that to finish", .purpose.participle())]
+    VolumeHeld {
+        /// The volume's name.
+        name: String,
+        /// The other operation.
+        purpose: HoldPurpose,
+        /// The hostname of the node that coordinates it.
+        hostname: String,
+    },
+    /// The service cannot be rebalanced now.
+    #[error("cannot rebalance service {service}: {reason}")]
+    CannotRebalance {
+        /// The name of the service.
+        service: String,
+        /// The reason.
+        reason: RebalanceError,
+    },
     /// Recovery was requested although there is a quorum.
     #[error("a majority of the voters is alive: there is nothing to recover")]
     NothingToRecover,
@@ -204,7 +227,7 @@ impl RequestError {
             Self::OutOfSequence => ErrorCode::OutOfSequence,
             Self::ReferenceNotFound { .. } => ErrorCode::ReferenceNotFound,
             Self::PortInUse { .. } => ErrorCode::PortInUse,
-            Self::NoFreePort => ErrorCode::Conflict,
+            Self::NoFreePort | Self::VolumeHeld { .. } | Self::CannotRebalance { .. } => ErrorCode::Conflict,
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)
@@ -218,6 +241,7 @@ impl RequestError {
             | Self::NodeNotDown { .. }
             | Self::LastNode { .. }
             | Self::TaskHistoryTooLong
+            | Self::InvalidVolumeName
             | Self::NothingToRecover => ErrorCode::InvalidArgument,
             Self::QuorumAtRisk { .. }
             | Self::NodeRemoved

@@ -101,6 +101,22 @@ bugs! {
     ConfirmsBeforeNetworkApplied = "confirms-before-network-applied",
     /// The DNS server answers with names from all of the node's networks.
     DnsIgnoresNetworks = "dns-ignores-networks",
+    /// The scheduler ignores the node that a volume is bound to.
+    IgnoresVolumeBinding = "ignores-volume-binding",
+    /// A task starts before a majority of the voters has stored the binding of its volume.
+    StartsBeforeBindingCommitted = "starts-before-binding-committed",
+    /// A move rebinds a volume although its hold has ended, so the copy may be outdated.
+    MovesStaleVolumeCopy = "moves-stale-volume-copy",
+    /// A task starts while an earlier task is still stopping on the same volume.
+    SharesVolumeWithStoppingTask = "shares-volume-with-stopping-task",
+    /// A partition without a leader starts no provisional replicas.
+    NoProvisionalReplicas = "no-provisional-replicas",
+    /// A partition without a leader also starts provisional replicas of stateful services.
+    ProvisionalIgnoresState = "provisional-ignores-state",
+    /// The leader keeps a provisional replica without adopting it.
+    NoAdoption = "no-adoption",
+    /// Automatic rebalancing moves tasks to a node that has only just become ready.
+    RebalancesToUnstableNode = "rebalances-to-unstable-node",
 }
 
 pub use switch::*;

@@ -5,8 +5,8 @@
 //!
 //! - What an operator declares: [`spec`], [`service`], [`object`], [`image`] and
 //!   [`generic_resources`].
-//! - What the cluster decides and observes: [`task`], [`rollout`], [`node`], [`network`] and
-//!   [`voter_set`].
+//! - What the cluster decides and observes: [`task`], [`rollout`], [`node`], [`network`],
+//!   [`volume`], [`rebalance`] and [`voter_set`].
 //! - How it is stored and sent: [`record`] and [`wire`].
 //! - The interface to the container engine: [`engine`].
 //! - Basic types: [`ids`], [`time`], [`units`] and [`limits`].
@@ -23,6 +23,7 @@ pub mod lineage;
 pub mod network;
 pub mod node;
 pub mod object;
+pub mod rebalance;
 pub mod record;
 pub mod rollout;
 pub mod service;
@@ -30,5 +31,6 @@ pub mod spec;
 pub mod task;
 pub mod time;
 pub mod units;
+pub mod volume;
 pub mod voter_set;
 pub mod wire;

@@ -34,6 +34,8 @@ pub const MAX_MEMBERS: usize = 4_096;
 pub const MAX_DIRECT_PUSH_NODES: usize = 32;
 /// Maximum number of replicas of one service.
 pub const MAX_REPLICAS: u64 = 50_000;
+/// Maximum number of tasks that one rebalancing of a service moves. Each move visits every node.
+pub const MAX_REBALANCE_MOVES: usize = 500;
 /// Maximum size of the body of an API request.
 pub const MAX_API_BODY_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum length of an error message in a task's status.
@@ -91,6 +93,8 @@ pub const CREATE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// How long a node that stopped gracefully keeps its tasks before they are rescheduled.
 pub const RESTART_GRACE: Duration = Duration::from_secs(30);
+/// How long a node must have been ready before the leader moves tasks to it by itself.
+pub const REBALANCE_DELAY: Duration = Duration::from_secs(3 * 60);
 /// Maximum number of default address pools.
 pub const MAX_ADDRESS_POOLS: usize = 16;
 /// Maximum number of routes in a node's description.

@@ -8,7 +8,9 @@ use crate::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use crate::lineage::{Lineage, WriteId};
 use crate::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use crate::object::{Object, ObjectKind};
+use crate::rebalance::{Rebalance, RebalancePolicy};
 use crate::time::WallTime;
+use crate::volume::{VolumeBinding, is_valid_volume_name};
 use crate::{node::*, rollout::Rollout, service::*, task::*, voter_set::VoterSet};
 use serde::{Deserialize, Serialize};
 
@@ -99,7 +101,7 @@ pub enum Key {
     Revision(ServiceId, RevisionId),
     /// The latest rollout of a service. Written by the leader.
     Rollout(ServiceId),
-    /// A task assignment. Written by the leader.
+    /// A task assignment. Written by the leader, except for a provisional task.
     Task(TaskId),
     /// The status of a task. Written by the node that the task is assigned to.
     TaskStatus(TaskId),
@@ -121,6 +123,12 @@ pub enum Key {
     /// The salt from which the metrics token is derived. It is empty until the first rotation.
     /// Written by operators.
     MetricsSalt,
+    /// The binding of the volume with this name. Written by operators and by the leader.
+    Volume(String),
+    /// The latest rebalancing of a service. Written by operators and by the leader.
+    Rebalance(ServiceId),
+    /// When the leader rebalances services by itself. Written by operators.
+    RebalancePolicy,
 }
 
 /// The value of a replicated record.
@@ -162,6 +170,12 @@ pub enum Value {
     Attachments(Attachments),
     /// Value of [`Key::MetricsSalt`].
     MetricsSalt(String),
+    /// Value of [`Key::Volume`].
+    Volume(VolumeBinding),
+    /// Value of [`Key::Rebalance`].
+    Rebalance(Rebalance),
+    /// Value of [`Key::RebalancePolicy`].
+    RebalancePolicy(RebalancePolicy),
 }
 
 /// One version of one key.
@@ -234,6 +248,24 @@ impl Record {
     pub fn is_proposal(&self) -> bool {
         !self.lineage.is_empty() && !self.is_confirmed()
     }
+
+    /// Returns true if this is a provisional task as its own node wrote it. Such a record has no
+    /// term, so every write of a leader replaces it.
+    pub fn is_provisional_task(&self) -> bool {
+        let is_own = |task: &Task| task.is_provisional && task.node == Some(self.stamp.author);
+        self.stamp.term == Term::ZERO && matches!(&self.value, Some(Value::Task(task)) if is_own(task))
+    }
+
+    /// Returns true if the leader made this version of an ordered key without an operator's request.
+    pub fn is_automatic(&self) -> bool {
+        matches!(
+            self.value,
+            Some(
+                Value::Volume(VolumeBinding { is_automatic: true, .. })
+                    | Value::Rebalance(Rebalance { is_automatic: true, .. })
+            )
+        )
+    }
 }
 
 impl Key {
@@ -257,6 +289,9 @@ impl Key {
             (Key::VirtualIps(id), Value::VirtualIps(virtual_ips)) => virtual_ips.service == *id,
             (Key::NodeBlocks(id), Value::NodeBlocks(blocks)) => blocks.node == *id,
             (Key::Attachments(_), Value::Attachments(_)) => true,
+            (Key::Volume(name), Value::Volume(binding)) => binding.name == *name && is_valid_volume_name(name),
+            (Key::Rebalance(id), Value::Rebalance(rebalance)) => rebalance.service == *id,
+            (Key::RebalancePolicy, Value::RebalancePolicy(_)) => true,
             _ => false,
         }
     }

@@ -35,7 +35,7 @@ pub enum DesiredState {
     Remove,
 }
 
-/// A task assignment. The leader writes it.
+/// A task assignment. The leader writes it, except for the first version of a provisional task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     /// The task's id.
@@ -58,6 +58,9 @@ pub struct Task {
     pub replaces: Option<TaskId>,
     /// True if a rollout created the task. Its failures then count for that rollout.
     pub in_rollout: bool,
+    /// True if the task's own node created it while there was no leader. The next leader clears the
+    /// flag or stops the task.
+    pub is_provisional: bool,
     /// Human-readable reason why the task has no node or why it must stop.
     pub message: String,
     /// The task's address on each of its networks, and on the ingress network if its service

@@ -24,6 +24,7 @@ pub fn task(number: u128) -> Task {
         updated: created,
         replaces: None,
         in_rollout: false,
+        is_provisional: false,
         message: String::new(),
         addresses: Addresses::new(),
     }

@@ -200,6 +200,7 @@ mod tests {
             updated: WallTime(0),
             replaces: None,
             in_rollout: false,
+            is_provisional: false,
             message: String::new(),
             addresses: Default::default(),
         }

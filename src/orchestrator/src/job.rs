@@ -57,6 +57,7 @@ impl ServiceReconciler<'_> {
             self.wake_at(deadline);
         }
         self.evict_from_drained_nodes();
+        self.stop_tasks_without_data();
         self.evict_repeatedly_failing(spec, scheduler);
         self.stop_surplus_tasks(soft_state);
         for slot in self.slots_to_start(spec, soft_state, scheduler) {
@@ -64,6 +65,12 @@ impl ServiceReconciler<'_> {
             self.create_task(new_id(), slot, revision, None, DesiredState::Running, scheduler);
         }
         self.place_pending_tasks(scheduler);
+        self.bind_volumes();
+        for task in self.tasks.live().filter(|t| t.desired == DesiredState::Ready).cloned().collect::<Vec<_>>() {
+            if self.can_use_volumes(&task, soft_state) {
+                self.advance_desired_state(task.id, DesiredState::Running, "");
+            }
+        }
         // Keep the tasks of every slot. They are the only record of which slots have completed.
         self.reap(&DesiredSlots { desired: self.tasks.all().map(|t| t.slot).collect() }, soft_state);
     }

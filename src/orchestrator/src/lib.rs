@@ -4,11 +4,13 @@
 //! `rolling_update` handles long-running services, and `job` handles services that run to
 //! completion. Both use `slots` to group tasks, `placement` to assign them to nodes, and
 //! `task_overlay` to collect their changes. `rollout_status` maintains the status of an update,
-//! `fencing` implements at-most-once tasks, and `task_reaper` deletes old tasks.
+//! `fencing` implements at-most-once tasks, `volumes` keeps tasks with their data, `rebalance` evens
+//! out tasks, and `task_reaper` deletes old tasks. `provisional` is the only part that runs without
+//! a leader.
 //!
-//! A new spec, a rollback, a drain, a changed constraint, a lost node and a task that keeps failing
-//! on its node all lead to the same action: replace the task. They share one disruption budget per
-//! service.
+//! A new spec, a rollback, a drain, a changed constraint, a rebalancing, a lost node and a task that
+//! keeps failing on its node all lead to the same action: replace the task. They share one
+//! disruption budget per service.
 //!
 //! All state that must survive a leader change is stored in replicated records. [`SoftState`] holds
 //! only what a new leader can rebuild by waiting.
@@ -24,6 +26,8 @@
 mod fencing;
 mod job;
 mod placement;
+mod provisional;
+mod rebalance;
 mod rolling_update;
 mod rollout_status;
 mod slots;
@@ -32,28 +36,35 @@ mod task_overlay;
 mod task_reaper;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
+pub use provisional::provisional_tasks;
+pub use rebalance::{RebalanceError, plan_rebalance};
 pub use soft_state::SoftState;
+pub use volumes::VolumeState;
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
 use peer_model::object::FileRef;
+use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
 use peer_model::spec::{ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, Now, earlier_deadline};
+use peer_model::volume::VolumeBinding;
 use peer_scheduler::{NodeInfo, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use task_overlay::TaskOverlay;
+use volumes::VolumeTable;
 
 /// An engine that is unreachable for this long is treated like a down node. The value is close to
 /// the time needed to detect a node failure, and long enough for a quick engine restart that keeps
-/// its containers running.
+/// its containers running. A task with local data waits for [`peer_model::limits::RESTART_GRACE`].
 const ENGINE_GRACE: Duration = Duration::from_secs(2);
 
 /// The cluster state that [`reconcile`] reads.
@@ -72,6 +83,12 @@ pub struct ReconcileInput<'a> {
     pub is_template: Box<dyn Fn(&FileRef) -> bool + 'a>,
     /// Returns why a new task with this spec cannot get its addresses, if that is known.
     pub address_shortage: AddressShortage<'a>,
+    /// The bindings of all volumes.
+    pub volumes: Vec<VolumeState>,
+    /// When to rebalance services without a request.
+    pub rebalance_policy: RebalancePolicy,
+    /// How long a node must have been ready before tasks are moved to it without a request.
+    pub rebalance_delay: Duration,
 }
 
 /// The type of [`ReconcileInput::address_shortage`].
@@ -98,9 +115,21 @@ pub struct ServiceState<'a> {
     pub rollout: Option<&'a Rollout>,
     /// The service's tasks, each with its latest status.
     pub tasks: Vec<(&'a Task, Option<&'a TaskStatus>)>,
+    /// The remaining moves of the service's rebalancing.
+    pub moves: Moves,
 }
 
 impl ServiceState<'_> {
+    /// Returns whether a task waits for a node or for its volumes. Such a service is never idle,
+    /// because other services may free capacity at any time, and the commitment of a binding must be
+    /// requested repeatedly.
+    fn has_waiting_tasks(&self) -> bool {
+        let has_mounts =
+            |task: &Task| self.specs.get(&task.revision).is_some_and(|s| !s.task.container.mounts.is_empty());
+        let mut live = self.tasks.iter().map(|(task, _)| task).filter(|task| task.desired.is_live());
+        live.any(|task| task.node.is_none() || task.desired == DesiredState::Ready && has_mounts(task))
+    }
+
     /// Returns whether a rollback's target revision is missing from the local store.
     fn is_rollback_target_missing(&self) -> bool {
         let rollback = self.rollout.filter(|r| r.to == self.service.current && r.state.is_rollback());
@@ -116,6 +145,8 @@ pub struct Plan {
     pub changes: Vec<Change>,
     /// The time at which to reconcile again, even if nothing has changed.
     pub wake_at: Option<MonoTime>,
+    /// The volumes whose bindings must be committed before a task can start.
+    pub awaited_volumes: BTreeSet<String>,
 }
 
 /// A write to the replicated store.
@@ -129,6 +160,10 @@ pub enum Change {
     PutRollout(Rollout),
     /// Deletes a service's rollout record.
     RemoveRollout(ServiceId),
+    /// Creates or updates a volume's binding.
+    PutVolume(VolumeBinding),
+    /// Starts a rebalancing, or updates its remaining moves.
+    PutRebalance(Rebalance),
 }
 
 /// Computes the changes that move all services toward their desired state.
@@ -142,44 +177,31 @@ pub fn reconcile(
     new_id: &mut dyn FnMut() -> TaskId,
 ) -> Plan {
     soft_state.observe(input, now.mono);
-    let mut scheduler = Scheduler::new(input.nodes);
-    reserve_existing_tasks(input, &mut scheduler);
+    let mut scheduler = scheduler_with_reservations(input);
+    let mut volumes = VolumeTable::new(&input.volumes, input.nodes);
     let mut plan = Plan::default();
     soft_state.refill_reschedule_tokens(input, now.mono);
     for (id, state) in &input.services {
-        let next_timer = match soft_state.idle_until(*id, now.mono) {
-            Some(next_timer) => next_timer,
-            None => reconcile_service(input, state, soft_state, &mut scheduler, now, new_id, &mut plan.changes),
-        };
+        let next_timer = soft_state.idle_until(*id, now.mono).unwrap_or_else(|| {
+            let change_count = plan.changes.len();
+            let reconciler = ServiceReconciler::new(input, state, &mut volumes, now);
+            let next_timer = reconciler.run(soft_state, &mut scheduler, new_id, &mut plan.changes);
+            if plan.changes.len() == change_count && !state.has_waiting_tasks() {
+                soft_state.mark_idle(*id, next_timer, now.mono);
+            }
+            next_timer
+        });
         plan.wake_at = earlier_deadline(plan.wake_at, next_timer);
     }
     task_reaper::reap_orphans(input, soft_state, now, &mut plan);
+    rebalance::rebalance_automatically(input, soft_state, &mut scheduler, now.mono, &mut plan.changes);
+    plan.awaited_volumes = volumes.finish(&mut plan.changes);
     plan
 }
 
-/// Reconciles one service and returns its next timer, if any.
-fn reconcile_service(
-    input: &ReconcileInput,
-    state: &ServiceState,
-    soft_state: &mut SoftState,
-    scheduler: &mut Scheduler,
-    now: Now,
-    new_id: &mut dyn FnMut() -> TaskId,
-    changes: &mut Vec<Change>,
-) -> Option<MonoTime> {
-    let change_count = changes.len();
-    let next_timer = ServiceReconciler::new(input, state, now).run(soft_state, scheduler, new_id, changes);
-    // A service with unplaced tasks is never idle, because other services may free capacity at any
-    // time.
-    let has_unplaced_tasks = state.tasks.iter().any(|(task, _)| task.node.is_none() && task.desired.is_live());
-    if changes.len() == change_count && !has_unplaced_tasks {
-        soft_state.mark_idle(state.service.id, next_timer, now.mono);
-    }
-    next_timer
-}
-
-/// Records the reservations of all existing tasks in the scheduler.
-fn reserve_existing_tasks(input: &ReconcileInput, scheduler: &mut Scheduler) {
+/// Returns a scheduler that has the reservations of all existing tasks.
+fn scheduler_with_reservations<'a>(input: &ReconcileInput<'a>) -> Scheduler<'a> {
+    let mut scheduler = Scheduler::new(input.nodes);
     let mut reserve = |task: &Task, status: Option<&TaskStatus>, spec: Option<&Arc<ServiceSpec>>, is_deferred: bool| {
         let (Some(node), Some(spec)) = (task.node, spec) else { return };
         match task.is_finished(status) {
@@ -205,6 +227,7 @@ fn reserve_existing_tasks(input: &ReconcileInput, scheduler: &mut Scheduler) {
     for orphan in &input.orphans {
         reserve(orphan.task, orphan.status, orphan.spec.as_ref(), false);
     }
+    scheduler
 }
 
 /// Reconciles one service. Decisions accumulate in an overlay and are emitted as changes at the
@@ -222,12 +245,15 @@ struct ServiceReconciler<'a> {
     desired_state_changed: bool,
     stored_rollout: Option<&'a Rollout>,
     rollout: Option<Rollout>,
+    volumes: &'a mut VolumeTable,
+    stored_moves: &'a Moves,
+    moves: Moves,
     now: Now,
     next_timer: Option<MonoTime>,
 }
 
 impl<'a> ServiceReconciler<'a> {
-    fn new(input: &'a ReconcileInput<'a>, state: &'a ServiceState, now: Now) -> Self {
+    fn new(input: &'a ReconcileInput<'a>, state: &'a ServiceState, volumes: &'a mut VolumeTable, now: Now) -> Self {
         // Ignore a rollout for any revision other than the current one. It is obsolete.
         let rollout = state.rollout.filter(|r| r.to == state.service.current).cloned();
         Self {
@@ -242,6 +268,9 @@ impl<'a> ServiceReconciler<'a> {
             desired_state_changed: false,
             stored_rollout: state.rollout,
             rollout,
+            volumes,
+            stored_moves: &state.moves,
+            moves: state.moves.clone(),
             now,
             next_timer: None,
         }
@@ -274,6 +303,7 @@ impl<'a> ServiceReconciler<'a> {
         };
         self.stop_undesired_slots(&spec, &slots);
         self.reconcile_slots(&spec, &slots, soft_state, scheduler, new_id);
+        self.bind_volumes();
         self.finish_rollout(&spec, &slots, soft_state, scheduler);
         self.reap(&slots, soft_state);
         let next_timer = self.next_timer;
@@ -287,6 +317,13 @@ impl<'a> ServiceReconciler<'a> {
             (None, None) => {}
             (_, Some(new)) => changes.push(Change::PutRollout(new)),
             (Some(_), None) => changes.push(Change::RemoveRollout(self.service.id)),
+        }
+        if self.moves != *self.stored_moves {
+            changes.push(Change::PutRebalance(Rebalance {
+                service: self.service.id,
+                moves: self.moves,
+                is_automatic: true,
+            }));
         }
         changes.extend(self.tasks.into_changes());
     }

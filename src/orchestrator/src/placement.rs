@@ -24,9 +24,9 @@ enum PlacementError {
     /// The task may run on any node, but none is suitable.
     #[error(transparent)]
     AnyNode(NoSuitableNode),
-    /// One of the task's networks has no address for it.
+    /// One of the task's networks has no address for it, or one of its volumes is unavailable.
     #[error("{0}")]
-    NoAddress(String),
+    Unavailable(String),
 }
 
 impl ServiceReconciler<'_> {
@@ -49,7 +49,7 @@ impl ServiceReconciler<'_> {
 
     fn find_node(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> Result<NodeId, PlacementError> {
         if let Some(reason) = (self.address_shortage)(spec) {
-            return Err(PlacementError::NoAddress(reason));
+            return Err(PlacementError::Unavailable(reason));
         }
         let recent_failures = self.failures_by_node(task.revision);
         let old = task
@@ -63,12 +63,27 @@ impl ServiceReconciler<'_> {
         let replaces =
             old.and_then(|t| t.node).map(|node| ReplacedTask { node, released_spec: released_spec.map(Arc::as_ref) });
         let request = PlacementRequest { service: task.service, spec, recent_failures: &recent_failures, replaces };
-        match task.slot {
-            Slot::Node(node) => {
-                scheduler.check_new_task(node, &request).map(|()| node).map_err(PlacementError::FixedNode)
-            }
-            Slot::Replica(_) => scheduler.select_node(&request).map_err(PlacementError::AnyNode),
+        let check = |node: NodeId| scheduler.check_new_task(node, &request).map(|()| node);
+        if let Slot::Node(node) = task.slot {
+            return check(node).map_err(PlacementError::FixedNode);
         }
+        if let Some(binding) = self.binding_of(task).map_err(PlacementError::Unavailable)? {
+            let unavailable = |problem| PlacementError::Unavailable(self.describe_unsuitable(binding, &problem));
+            return check(binding.node).map_err(unavailable);
+        }
+        if let Some(target) = task.replaces.and_then(|old| self.moves.get(&old)) {
+            return check(*target).map_err(PlacementError::FixedNode);
+        }
+        if let Some(node) = self.preferred_node(task).filter(|node| !recent_failures.contains_key(node)) {
+            let is_suspect = self.nodes.get(&node).is_some_and(|node| node.is_available() && !node.is_ready());
+            match check(node) {
+                Ok(node) => return Ok(node),
+                // A suspicion ends within seconds, so it is no reason to leave data behind.
+                Err(problem) if is_suspect => return Err(PlacementError::FixedNode(problem)),
+                Err(_) => {}
+            }
+        }
+        scheduler.select_node(&request).map_err(PlacementError::AnyNode)
     }
 
     /// Returns whether some node has capacity for the successor while the old task keeps running.

@@ -2,7 +2,7 @@
 //!
 //! This module fills empty slots, starts replacements within the disruption budget, and advances
 //! each pair of a task and its successor until the successor has taken over. Updates, rollbacks,
-//! drains and evictions all use this code.
+//! drains, rebalancing and evictions all use this code.
 //!
 //! There are two update orders. No other step of a replacement stops a serving task.
 //!
@@ -30,6 +30,7 @@ use super::slots::{DesiredSlots, SlotTasks};
 use super::soft_state::SoftState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::limits::RESTART_GRACE;
 use peer_model::network::Addresses;
 use peer_model::node::Availability;
 use peer_model::record::RevisionId;
@@ -60,6 +61,8 @@ enum ReplacementCause {
     Updated,
     /// The task's node is being drained.
     Drained,
+    /// A rebalancing moves the task.
+    Rebalanced,
     /// The task's node no longer passes the scheduler's filters, for this reason.
     NodeUnsuitable(String),
     /// The rollout is paused, and the task is failing and does not run the revision from before the
@@ -74,6 +77,7 @@ impl ReplacementCause {
         match self {
             ReplacementCause::Updated => "replaced by update".to_owned(),
             ReplacementCause::Drained => "node is drained".to_owned(),
+            ReplacementCause::Rebalanced => "moved to even out the service".to_owned(),
             ReplacementCause::NodeUnsuitable(reason) => format!("node is no longer suitable: {reason}"),
             ReplacementCause::FailingRevision => {
                 "replaced by the previous revision because the update is paused".to_owned()
@@ -100,6 +104,8 @@ impl ServiceReconciler<'_> {
         self.stop_tasks_on_lost_nodes(slots, soft_state);
         self.stop_tasks_after_leader_change();
         self.stop_tasks_with_port_conflict();
+        self.stop_tasks_without_data();
+        self.drop_obsolete_moves(spec, soft_state);
         // Fill empty slots first, so that they count against the budget before any other task is
         // stopped.
         let mut by_slot = self.slot_tasks(slots, soft_state);
@@ -118,16 +124,26 @@ impl ServiceReconciler<'_> {
             by_slot = self.slot_tasks(slots, soft_state);
         }
         self.fill_empty_slots(&mut by_slot, soft_state, scheduler, new_id);
+        self.adopt_provisional_tasks(&by_slot);
         self.place_pending_tasks(scheduler);
         self.start_replacements(spec, &by_slot, soft_state, scheduler, new_id);
+    }
+
+    /// Makes a provisional task an ordinary one if it is its slot's current task.
+    fn adopt_provisional_tasks(&mut self, by_slot: &[(Slot, SlotTasks)]) {
+        for id in by_slot.iter().filter_map(|(_, tasks)| tasks.current) {
+            if self.tasks[id].is_provisional && !is_injected(Bug::NoAdoption) {
+                self.tasks.put(Task { is_provisional: false, ..self.tasks[id].clone() });
+            }
+        }
     }
 
     // ---- Empty slots
 
     /// Shuts down tasks on lost nodes, so that their slots are filled again.
     ///
-    /// The node stops the containers if it returns. A global service's task is kept and resumes
-    /// when its node returns.
+    /// The node stops the containers if it returns. A task that can run nowhere else, because it is
+    /// global or has bound volumes, is kept and resumes when its node returns.
     pub(super) fn stop_tasks_on_lost_nodes(&mut self, slots: &DesiredSlots, soft_state: &mut SoftState) {
         let is_reschedulable =
             |t: &&Task| t.desired.is_live() && slots.desired.contains(&t.slot) && matches!(t.slot, Slot::Replica(_));
@@ -135,6 +151,15 @@ impl ServiceReconciler<'_> {
             self.tasks.all().filter(is_reschedulable).filter_map(|t| Some((t.id, t.node?))).collect();
         for (id, node) in candidates {
             if !self.is_lost(node, soft_state) || self.tasks.status(id).is_some_and(|s| s.will_not_restart) {
+                continue;
+            }
+            if self.is_with_data(&self.tasks[id]) {
+                continue;
+            }
+            let has_local_data = self.specs.get(&self.tasks[id].revision).is_some_and(|spec| spec.has_local_data());
+            let engine_down = soft_state.engine_down_since(node).filter(|_| has_local_data && !self.is_down(node));
+            if let Some(until) = engine_down.map(|since| since + RESTART_GRACE).filter(|until| *until > self.now.mono) {
+                self.wake_at(until);
                 continue;
             }
             if let Some(until) = self.may_run_until(&self.tasks[id], soft_state) {
@@ -201,10 +226,11 @@ impl ServiceReconciler<'_> {
             updated: self.now.wall,
             replaces,
             in_rollout,
+            is_provisional: false,
             message: String::new(),
             addresses: Addresses::new(),
         };
-        if self.needs_stop_first_fallback(&task, scheduler) {
+        if self.needs_volumes(&task) || self.needs_stop_first_fallback(&task, scheduler) {
             task.desired = DesiredState::Ready;
         }
         self.place(&mut task, scheduler);
@@ -281,6 +307,7 @@ impl ServiceReconciler<'_> {
         if current.desired == DesiredState::Ready
             && self.has_stopped(current.replaces, soft_state)
             && self.can_start_in_slot(current.slot, Some(current.id), current.revision, soft_state)
+            && self.can_use_volumes(current, soft_state)
         {
             self.advance_desired_state(current.id, DesiredState::Running, "");
         }
@@ -410,6 +437,9 @@ impl ServiceReconciler<'_> {
                 return Some(ReplacementCause::NodeUnsuitable(error.to_string()));
             }
         }
+        if self.moves.contains_key(&task.id) {
+            return Some(ReplacementCause::Rebalanced);
+        }
         (failing && self.should_move_after_failures(task, spec, scheduler)).then_some(ReplacementCause::FailingOnNode)
     }
 
@@ -419,7 +449,10 @@ impl ServiceReconciler<'_> {
     /// would never be reached.
     pub(super) fn should_move_after_failures(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> bool {
         let failed_repeatedly = self.tasks.status(task.id).is_some_and(|s| s.crash_count() >= MOVE_AFTER_FAILURES);
-        failed_repeatedly && spec.task.restart.max_attempts == 0 && self.has_alternative_node(task, spec, scheduler)
+        failed_repeatedly
+            && spec.task.restart.max_attempts == 0
+            && !self.is_with_data(task)
+            && self.has_alternative_node(task, spec, scheduler)
     }
 
     /// Returns whether another ready, eligible node has capacity and no recent failure of this
@@ -440,17 +473,18 @@ impl ServiceReconciler<'_> {
         // A global service's successor cannot bind a host port while the old task on the same node
         // holds it.
         let ports_conflict = matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some();
-        if ports_conflict { Order::StopFirst } else { self.update_config(spec).order.unwrap_or(Order::StopFirst) }
+        let order = self.update_config(spec).order.unwrap_or(Order::StopFirst);
+        if ports_conflict || order == Order::StartFirst && spec.binds_volumes() { Order::StopFirst } else { order }
     }
 
-    /// Returns whether a serving task on a drained node is replaced start-first, although updates
-    /// of its service are stop-first.
+    /// Returns whether a serving task that is drained or rebalanced is replaced start-first, although
+    /// updates of its service are stop-first.
     fn uses_surge(&self, current: &Task, cause: Option<&ReplacementCause>) -> bool {
         let tolerates_surge = |new_spec: &Arc<ServiceSpec>| {
             new_spec.tolerates_extra_replica()
                 && !new_spec.task.container.files.iter().any(|file| (self.is_template)(file))
         };
-        cause == Some(&ReplacementCause::Drained)
+        matches!(cause, Some(ReplacementCause::Drained | ReplacementCause::Rebalanced))
             && self.is_serving(current)
             && self.specs.get(&self.revision_for_new_tasks()).is_some_and(tolerates_surge)
     }
@@ -625,7 +659,8 @@ impl ServiceReconciler<'_> {
             return !has_failed(successor);
         }
         if current.desired == DesiredState::Ready {
-            return true;
+            // A task that waits for the node of its volume must not block the other slots.
+            return current.node.is_some() || !self.needs_volumes(current);
         }
         if current.replaces.is_none() {
             // An unplaced task does not count, because replacing other slots may free the capacity

@@ -91,12 +91,18 @@ impl ServiceReconciler<'_> {
         for node in slots.values().filter_map(|(_, node)| *node) {
             *tasks_per_node.entry(node).or_default() += 1;
         }
+        let with_data: BTreeSet<Slot> = self.tasks.live().filter(|t| self.is_with_data(t)).map(|t| t.slot).collect();
+        // If each slot has its own volume, the lowest numbers stay, as in a Kubernetes StatefulSet.
+        let claimed: BTreeSet<Vec<String>> =
+            self.tasks.live().map(|t| self.claims(t).into_iter().map(|claim| claim.name).collect()).collect();
+        let has_own_volumes = claimed.len() > 1;
         while desired.len() > replicas as usize {
-            // Remove slots that are not serving first, then those on the node with the most tasks
-            // of this service, then the highest number.
+            // Remove slots without the bound data first, then those that are not serving, then those
+            // on the node with the most tasks of this service, then the highest number.
             let worst = desired.iter().max_by_key(|slot| {
                 let (is_serving, node) = slots[slot];
-                (!is_serving, node.and_then(|n| tasks_per_node.get(&n)).copied().unwrap_or(u32::MAX), **slot)
+                let crowding = node.and_then(|n| tasks_per_node.get(&n)).copied().unwrap_or(u32::MAX);
+                ((!has_own_volumes).then_some((!with_data.contains(slot), !is_serving, crowding)), **slot)
             });
             let Some(worst) = worst.copied() else { break };
             desired.remove(&worst);
@@ -144,12 +150,14 @@ impl ServiceReconciler<'_> {
         if let [only] = tasks {
             return SlotTasks { current: Some(only.id), ..SlotTasks::default() };
         }
-        // Order of preference: serving, on a reachable node, desired to run, up to date, oldest.
+        // Order of preference: serving, on a reachable node, desired to run, up to date, created by a
+        // leader, oldest.
         let is_up_to_date = |t: &Task| !self.is_outdated(t);
         let lost = |t: &Task| t.node.is_some_and(|n| self.is_lost(n, soft_state));
         let mut ranked: Vec<&Task> = tasks.to_vec();
         ranked.sort_by_key(|t| {
-            (!self.is_serving(t), lost(t), t.desired != DesiredState::Running, !is_up_to_date(t), t.created, t.id)
+            let age = (t.is_provisional, t.created, t.id);
+            (!self.is_serving(t), lost(t), t.desired != DesiredState::Running, !is_up_to_date(t), age)
         });
         let is_successor_of = |t: &Task, current: &Task| t.replaces == Some(current.id);
         // A successor does not become the current task while the task that it replaces is still

@@ -6,6 +6,7 @@
 use super::fencing::PermitTable;
 use super::{ENGINE_GRACE, ReconcileInput};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{EngineState, Liveness};
 use peer_model::task::{DesiredState, Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
@@ -25,6 +26,8 @@ const RESCHEDULES_PER_SECOND: usize = 5;
 const RESCHEDULE_PERIOD: Duration = Duration::from_secs(1);
 /// An idle service is reconciled again after this interval, in case a change went unnoticed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Number of checks for automatic rebalancing per rebalancing delay.
+const REBALANCE_CHECKS: u32 = 6;
 
 /// The leader's unreplicated state, kept between calls to [`reconcile`](crate::reconcile).
 #[derive(Debug, Default, Clone)]
@@ -40,6 +43,11 @@ pub struct SoftState {
     down: BTreeMap<NodeId, MonoTime>,
     /// When each unreachable engine was first seen unreachable.
     engine_down: BTreeMap<NodeId, MonoTime>,
+    /// Since when each available node has been available.
+    available: BTreeMap<NodeId, MonoTime>,
+    next_rebalance_check: MonoTime,
+    /// When this leader last started a rebalancing of each service by itself.
+    rebalanced: BTreeMap<ServiceId, MonoTime>,
     reschedule_period_start: Option<MonoTime>,
     reschedule_tokens: usize,
     reschedule_suspended_until: Option<MonoTime>,
@@ -151,6 +159,8 @@ impl SoftState {
         let engine_down =
             input.nodes.values().filter(|n| matches!(n.description.engine, EngineState::Unreachable(_))).map(|n| n.id);
         sync_timestamps(&mut self.engine_down, &engine_down.collect(), now);
+        let available = input.nodes.values().filter(|n| n.is_available()).map(|n| n.id);
+        sync_timestamps(&mut self.available, &available.collect(), now);
     }
 
     /// Returns whether the task has run for `duration` without interruption, either now or before a
@@ -201,6 +211,39 @@ impl SoftState {
 
     pub(super) fn is_engine_lost(&self, node: NodeId, now: MonoTime) -> bool {
         self.engine_down.get(&node).is_some_and(|since| now.since(*since) >= ENGINE_GRACE)
+    }
+
+    pub(super) fn engine_down_since(&self, node: NodeId) -> Option<MonoTime> {
+        self.engine_down.get(&node).copied()
+    }
+
+    /// Returns when [`reconcile`](crate::reconcile) must run to check for automatic rebalancing.
+    pub fn next_rebalance_check(&self) -> MonoTime {
+        self.next_rebalance_check
+    }
+
+    /// Returns whether a check for automatic rebalancing is due, and schedules the next one if so.
+    pub(super) fn take_rebalance_check(&mut self, delay: Duration, now: MonoTime) -> bool {
+        let is_due = self.next_rebalance_check <= now;
+        if is_due {
+            self.next_rebalance_check = now + delay / REBALANCE_CHECKS;
+            self.rebalanced.retain(|_, at| now.since(*at) < delay);
+        }
+        is_due
+    }
+
+    pub(super) fn is_stable(&self, node: NodeId, delay: Duration, now: MonoTime) -> bool {
+        self.available
+            .get(&node)
+            .is_some_and(|since| now.since(*since) >= delay || is_injected(Bug::RebalancesToUnstableNode))
+    }
+
+    pub(super) fn record_rebalance(&mut self, service: ServiceId, now: MonoTime) {
+        self.rebalanced.insert(service, now);
+    }
+
+    pub(super) fn was_rebalanced_recently(&self, service: ServiceId) -> bool {
+        self.rebalanced.contains_key(&service)
     }
 
     /// Returns the next time at which an unreachable engine's grace period expires.

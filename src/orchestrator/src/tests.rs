@@ -18,7 +18,10 @@ mod capacity;
 mod failures;
 mod jobs;
 mod properties;
+mod provisional;
+mod rebalance;
 mod rolling_updates;
+mod volumes;
 
 const TICK: Duration = Duration::from_millis(100);
 const PULL_FAILURE_DELAY: Duration = Duration::from_secs(12);
@@ -49,6 +52,7 @@ struct Harness {
     status: BTreeMap<TaskId, TaskStatus>,
     nodes: BTreeMap<NodeId, NodeInfo>,
     soft_state: SoftState,
+    placement: PlacementRecords,
     mono: MonoTime,
     /// Milliseconds by which the leader's wall clock has been set back.
     clock_set_back_ms: u64,
@@ -71,6 +75,16 @@ struct InputSnapshot {
     tasks: BTreeMap<TaskId, Task>,
     status: BTreeMap<TaskId, TaskStatus>,
     nodes: BTreeMap<NodeId, NodeInfo>,
+    placement: PlacementRecords,
+}
+
+/// The records about volumes and rebalancing.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct PlacementRecords {
+    /// Each binding, and whether it is committed. A binding is committed one tick after its write.
+    volumes: BTreeMap<String, (VolumeBinding, bool)>,
+    moves: Moves,
+    policy: RebalancePolicy,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -158,6 +172,7 @@ impl Harness {
             status: BTreeMap::new(),
             nodes: cluster(nodes, |_, _| {}),
             soft_state: SoftState::default(),
+            placement: PlacementRecords::default(),
             mono: MonoTime(1_000_000),
             clock_set_back_ms: 0,
             last_task_id: 0,
@@ -194,6 +209,7 @@ impl Harness {
             tasks: self.tasks.clone(),
             status: self.status.clone(),
             nodes: self.nodes.clone(),
+            placement: self.placement.clone(),
         };
         if self.last_input.as_ref() != Some(&snapshot) {
             self.soft_state.mark_all_dirty();
@@ -213,11 +229,16 @@ impl Harness {
         plan
     }
 
-    fn plan_with(&mut self, soft_state: &mut SoftState) -> Plan {
-        let tasks = self.tasks.values().map(|t| (t, self.status.get(&t.id))).collect();
-        let state =
-            ServiceState { service: &self.service, specs: self.specs.clone(), rollout: self.rollout.as_ref(), tasks };
-        let input = ReconcileInput {
+    fn input(&self) -> ReconcileInput<'_> {
+        let state = ServiceState {
+            service: &self.service,
+            specs: self.specs.clone(),
+            rollout: self.rollout.as_ref(),
+            tasks: self.tasks.values().map(|t| (t, self.status.get(&t.id))).collect(),
+            moves: self.placement.moves.clone(),
+        };
+        let volumes = self.placement.volumes.values().cloned();
+        ReconcileInput {
             services: BTreeMap::from([(self.service.id, state)]),
             nodes: &self.nodes,
             orphans: Vec::new(),
@@ -225,12 +246,20 @@ impl Harness {
             history_limit: peer_model::limits::DEFAULT_TASK_HISTORY,
             is_template: Box::new(|_| false),
             address_shortage: Box::new(|_| None),
-        };
-        let (now, last_task_id) = (self.now(), &mut self.last_task_id);
-        reconcile(&input, soft_state, now, &mut || {
-            *last_task_id += 1;
-            TaskId::from_u128(*last_task_id)
-        })
+            volumes: volumes.map(|(binding, is_committed)| VolumeState { binding, is_committed }).collect(),
+            rebalance_policy: self.placement.policy,
+            rebalance_delay: peer_model::limits::REBALANCE_DELAY,
+        }
+    }
+
+    fn plan_with(&mut self, soft_state: &mut SoftState) -> Plan {
+        let mut last_task_id = self.last_task_id;
+        let plan = reconcile(&self.input(), soft_state, self.now(), &mut || {
+            last_task_id += 1;
+            TaskId::from_u128(last_task_id)
+        });
+        self.last_task_id = last_task_id;
+        plan
     }
 
     /// Asserts the invariants that every plan must satisfy.
@@ -240,7 +269,7 @@ impl Harness {
             match change {
                 Change::PutTask(task) => drop(after.insert(task.id, task.clone())),
                 Change::RemoveTask(task) => drop(after.remove(task)),
-                Change::PutRollout(_) | Change::RemoveRollout(_) => {}
+                _ => {}
             }
         }
         for (id, old) in &self.tasks {
@@ -279,6 +308,9 @@ impl Harness {
     fn reconcile_and_apply(&mut self) {
         let plan = self.plan();
         self.check_invariants(&plan);
+        // A new rebalancing is the input of the next reconciliation.
+        let is_new = |moves: &Moves| moves.keys().any(|task| !self.placement.moves.contains_key(task));
+        let starts_moves = plan.changes.iter().any(|c| matches!(c, Change::PutRebalance(r) if is_new(&r.moves)));
         for change in plan.changes {
             match change {
                 Change::PutTask(task) => drop(self.tasks.insert(task.id, task)),
@@ -288,7 +320,14 @@ impl Harness {
                 }
                 Change::PutRollout(rollout) => self.rollout = Some(rollout),
                 Change::RemoveRollout(_) => self.rollout = None,
+                Change::PutVolume(binding) => {
+                    drop(self.placement.volumes.insert(binding.name.clone(), (binding, false)))
+                }
+                Change::PutRebalance(rebalance) => self.placement.moves = rebalance.moves,
             }
+        }
+        if starts_moves {
+            return self.reconcile_and_apply();
         }
         assert_eq!(self.plan().changes, [], "reconciliation must be idempotent");
     }
@@ -347,6 +386,7 @@ impl Harness {
         for _ in 0..ticks {
             self.reconcile_and_apply();
             self.step_workers();
+            self.placement.volumes.values_mut().for_each(|(_, is_committed)| *is_committed = true);
             self.mono = self.mono + TICK;
         }
         self.reconcile_and_apply();
@@ -380,6 +420,19 @@ impl Harness {
         status.error = "task: non-zero exit (1)".into();
     }
 
+    fn node(&mut self, node: NodeId) -> &mut NodeInfo {
+        self.nodes.get_mut(&node).unwrap()
+    }
+
+    fn run_for(&mut self, duration: Duration) {
+        self.run_ticks((duration.as_millis() / TICK.as_millis()) as u32);
+    }
+
+    /// Returns the number of serving tasks on each node, in the order of the node ids.
+    fn distribution(&self) -> Vec<usize> {
+        self.nodes.keys().map(|node| self.serving().iter().filter(|task| task.node == Some(*node)).count()).collect()
+    }
+
     fn change_leader(&mut self) {
         self.soft_state = SoftState::default();
     }
@@ -387,4 +440,17 @@ impl Harness {
 
 fn crashes_unless_tag_1(tag: &str) -> Behavior {
     if tag == "1" { Behavior::Serves } else { Behavior::Crashes }
+}
+
+/// Returns a spec with default policies. `container` and `task` add fields to the container spec and
+/// to the task template.
+fn spec_with(replicas: u32, mut container: serde_json::Value, mut task: serde_json::Value) -> ServiceSpec {
+    container.as_object_mut().unwrap().entry("Image").or_insert("web:1".into());
+    task["ContainerSpec"] = container;
+    parse(&json!({"Name": "web", "TaskTemplate": task, "Mode": {"Replicated": {"Replicas": replicas}}}).to_string())
+        .unwrap()
+}
+
+fn with_volume(source: &str, tag: &str) -> serde_json::Value {
+    json!({"Image": format!("web:{tag}"), "Mounts": [{"Type": "volume", "Source": source, "Target": "/d"}]})
 }

@@ -40,6 +40,7 @@ mod tests;
 
 pub use filter::{NoSuitableNode, UnsuitableNode};
 pub use node::{NodeInfo, NotReadyReason};
+pub use score::rendezvous_hash;
 
 use filter::FilterFailure;
 use peer_model::ids::{NodeId, ServiceId};
@@ -142,7 +143,7 @@ impl<'a> Scheduler<'a> {
                 path_offset: spread_tree.path_offset(index),
                 service_tasks: usage.service_tasks,
                 load: allocation.load_with(&usage, &reservation),
-                tie_breaker: score::tie_breaker(request.service, id),
+                tie_breaker: rendezvous_hash(request.service, id),
             };
             // Comparing the score first avoids running the filters on most nodes.
             let is_better = best
@@ -200,6 +201,19 @@ impl<'a> Scheduler<'a> {
             .filter(|node| is_eligible(node))
             .map(|node| node.id)
             .collect()
+    }
+
+    /// Returns a function that gives a node's crowding: the numbers of the service's tasks in each of
+    /// the node's spread groups, outermost first, and then on the node itself. The task that
+    /// `request` replaces is not counted. A placement selects a node with the lowest crowding.
+    pub fn crowding(&self, request: &PlacementRequest<'_>) -> impl Fn(NodeId) -> Vec<u32> {
+        let tree = SpreadTree::build(self, request);
+        let (service, replaced) = (request.service, request.replaces.map(|task| task.node));
+        move |node| {
+            let Some(index) = self.allocation_index(node) else { return Vec::new() };
+            let on_node = self.task_count(service, node).saturating_sub(u32::from(replaced == Some(node)));
+            tree.task_counts(tree.path_offset(index)).chain([on_node]).collect()
+        }
     }
 
     /// Returns the number of tasks of `service` that have a reservation on `node`.

@@ -49,6 +49,11 @@ impl NodeInfo {
         self.not_ready_reason().is_none()
     }
 
+    /// Like [`Self::is_ready`], but ignores a suspicion, which is usually brief.
+    pub fn is_available(&self) -> bool {
+        matches!(self.not_ready_reason(), None | Some(NotReadyReason::Suspect))
+    }
+
     /// Returns the reason why the node accepts no new tasks, or `None` if it is ready.
     pub fn not_ready_reason(&self) -> Option<NotReadyReason> {
         if self.spec.removed {

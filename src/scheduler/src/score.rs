@@ -21,7 +21,7 @@ pub struct Score {
     pub service_tasks: u32,
     /// The node's load, including the new task's reservation.
     pub load: u64,
-    /// Hash of the service and node ids. See [`tie_breaker`].
+    /// Hash of the service and node ids. See [`rendezvous_hash`].
     pub tie_breaker: u64,
 }
 
@@ -72,7 +72,8 @@ impl SpreadTree {
         node_index * self.levels
     }
 
-    fn task_counts(&self, path_offset: usize) -> impl Iterator<Item = u32> {
+    /// Returns the number of the service's tasks below each branch of a path, outermost first.
+    pub fn task_counts(&self, path_offset: usize) -> impl Iterator<Item = u32> {
         let path = self.path.get(path_offset..path_offset + self.levels).unwrap_or_default();
         path.iter().map(|b| self.tasks.get(*b as usize).copied().unwrap_or(0))
     }
@@ -88,9 +89,9 @@ impl SpreadTree {
     }
 }
 
-/// Returns a deterministic hash that breaks ties, so that different services start on different
-/// nodes.
-pub fn tie_breaker(service: ServiceId, node: NodeId) -> u64 {
+/// Returns a deterministic hash that gives each service its own order of the nodes (Thaler and
+/// Ravishankar, 1998). It breaks ties, so that different services start on different nodes.
+pub fn rendezvous_hash(service: ServiceId, node: NodeId) -> u64 {
     mix(mix(fold_to_u64(service.as_u128())) ^ fold_to_u64(node.as_u128()))
 }
 

@@ -312,6 +312,8 @@ fn estimated_size(record: &Record) -> usize {
                 128 + peer_model::wire::codec::encode(value).len()
             }
             Some(Value::Task(task)) => 512 + 20 * task.addresses.len(),
+            Some(Value::Rebalance(rebalance)) => 256 + 32 * rebalance.moves.len(),
+            Some(Value::Volume(binding)) => 256 + 2 * binding.name.len(),
             Some(_) => 512,
             None => 128,
         }

@@ -39,11 +39,13 @@ use peer_model::limits;
 use peer_model::lineage::{Lineage, WriteId};
 use peer_model::network::Subnet;
 use peer_model::object::{Object, ObjectKind};
+use peer_model::rebalance::Rebalance;
 use peer_model::record::{Hlc, Key, LogId, Record, RevisionId, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
 use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{MonoTime, Now, WallTime};
+use peer_model::volume::VolumeBinding;
 use peer_model::wire::codec::{self, CodecError};
 use peer_model::wire::message::{Message, VersionVector};
 use peer_progress::PeerProgress;
@@ -458,6 +460,21 @@ impl Store {
         self.records.values(KeyKind::Addresses)
     }
 
+    /// Iterates over the bindings of all volumes, sorted by name.
+    pub fn volumes(&self) -> impl Iterator<Item = &VolumeBinding> {
+        self.records.values(KeyKind::Remaining).filter_map(|v| if let Value::Volume(b) = v { Some(b) } else { None })
+    }
+
+    /// Returns the binding of the volume with this name.
+    pub fn volume(&self, name: &str) -> Option<&VolumeBinding> {
+        if let Value::Volume(binding) = self.get(&Key::Volume(name.to_owned()))? { Some(binding) } else { None }
+    }
+
+    /// Iterates over the latest rebalancing of each service.
+    pub fn rebalances(&self) -> impl Iterator<Item = &Rebalance> {
+        self.records.values(KeyKind::Remaining).filter_map(|v| if let Value::Rebalance(r) = v { Some(r) } else { None })
+    }
+
     /// Returns the object with this kind and id.
     pub fn object(&self, kind: ObjectKind, id: ObjectId) -> Option<&Object> {
         match self.get(&Key::Object(kind, id))? {
@@ -496,8 +513,8 @@ impl Store {
     /// value writes a tombstone. The records to persist and push are queued as outputs. A change of
     /// a key that already has a lineage becomes a proposal, as with [`Store::propose`].
     ///
-    /// Each value must match its key. `term` must be the leader's term for leader-owned keys and
-    /// [`Term::ZERO`] for other keys. Debug builds assert both.
+    /// Each value must match its key. `term` must be the leader's term for leader-owned keys, and
+    /// [`Term::ZERO`] for other keys and for a new provisional task. Debug builds assert both.
     pub fn write(&mut self, changes: Vec<(Key, Option<Value>)>, term: Term, now: Now) -> Vec<Stamp> {
         let append = |(key, value): (Key, Option<Value>)| {
             if ordering::needs_order(&key, value.as_ref()) && self.record(&key).is_some_and(|r| !r.lineage.is_empty()) {
@@ -513,13 +530,10 @@ impl Store {
     }
 
     fn append_plain(&mut self, key: Key, value: Option<Value>, term: Term, now: Now) -> Arc<Record> {
-        debug_assert_eq!(
-            key.is_leader_owned(),
-            term != Term::ZERO,
-            "wrong term for {key:?}: only leader-owned keys have a term"
-        );
         let stamp = Stamp { term, hlc: self.next_timestamp(now), author: self.me };
-        self.append(key, value, stamp, Lineage::default())
+        let record = self.append(key, value, stamp, Lineage::default());
+        debug_assert!(has_valid_term(&record), "wrong term for {:?}: only leader-owned keys have a term", record.key);
+        record
     }
 
     /// Adds a record to this generation's log. The caller must persist and push it.
@@ -724,6 +738,10 @@ fn version_order(record: &Record) -> (bool, Stamp, (LogId, u32)) {
     (removed, record.stamp, record.position())
 }
 
+fn has_valid_term(record: &Record) -> bool {
+    record.key.is_leader_owned() == (record.stamp.term != Term::ZERO) || record.is_provisional_task()
+}
+
 /// Returns the reason why a received record is invalid, or `None` if it is valid.
 fn rejection_reason(record: &Record) -> Option<&'static str> {
     let author = record.stamp.author;
@@ -736,10 +754,10 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
             && (record.is_proposal() || record.stamp.term.node == author);
         return (!is_valid).then_some("it is neither a valid proposal nor confirmed by the leader of its term");
     }
-    if record.key.is_leader_owned() == (record.stamp.term == Term::ZERO) {
+    if !has_valid_term(record) {
         return Some("leader-owned records must have a term, and other records must not");
     }
-    if record.key.is_leader_owned() && record.stamp.term.node != author {
+    if record.stamp.term != Term::ZERO && record.stamp.term.node != author {
         return Some("it is a leader-owned record, but its author is not the leader of its term");
     }
     let wrong_author = match (&record.key, &record.value) {

@@ -28,6 +28,7 @@ pub(super) enum KeyKind {
     Other,
     Subnet,
     Addresses,
+    Remaining,
 }
 
 impl KeyKind {
@@ -40,9 +41,10 @@ impl KeyKind {
             Key::Rollout(_) => KeyKind::Rollout,
             Key::Task(_) => KeyKind::Task,
             Key::TaskStatus(_) => KeyKind::Status,
-            Key::Object(..) | Key::TaskHistoryLimit | Key::NetworkSettings | Key::MetricsSalt => KeyKind::Other,
+            Key::Object(..) | Key::TaskHistoryLimit | Key::NetworkSettings => KeyKind::Other,
             Key::Subnet(_) => KeyKind::Subnet,
             Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => KeyKind::Addresses,
+            Key::MetricsSalt | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => KeyKind::Remaining,
         }
     }
 }
@@ -54,7 +56,7 @@ type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 pub(super) struct RecordIndex {
     hasher: FixedState,
     by_key: HashTable<Arc<Record>>,
-    live: [OrderedRecords; KeyKind::Addresses as usize + 1],
+    live: [OrderedRecords; KeyKind::Remaining as usize + 1],
     tombstones: OrderedRecords,
 }
 

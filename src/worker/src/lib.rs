@@ -81,6 +81,9 @@ pub struct Assignment {
     pub files: Vec<ResolvedFile>,
     /// The networks to attach the container to.
     pub networks: Vec<ResolvedNetwork>,
+    /// If set, no container is started, and the task's status shows this reason. A container that
+    /// is already running continues.
+    pub start_blocked: Option<String>,
     /// The status that this node last stored. It is read only when the task is first assigned in
     /// this generation of the agent.
     pub stored_status: Option<TaskStatus>,

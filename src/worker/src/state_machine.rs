@@ -490,7 +490,9 @@ impl TaskMachine {
         }
         match self.current_container(ctx.containers).map(|c| &c.state) {
             Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => self.enter_starting(ctx),
-            _ if self.waits_for_predecessor(ctx) || !self.has_permit_to_start(ctx) => return false,
+            _ if self.is_blocked() || self.waits_for_predecessor(ctx) || !self.has_permit_to_start(ctx) => {
+                return false;
+            }
             _ if self.reject_if_tries_exhausted(ctx) => {}
             _ => {
                 let Some(name) = self.container_name(ctx) else { return false };
@@ -502,6 +504,11 @@ impl TaskMachine {
             }
         }
         true
+    }
+
+    fn is_blocked(&mut self) -> bool {
+        let reason = self.assignment.as_ref().and_then(|assignment| assignment.start_blocked.as_ref());
+        reason.map(|reason| self.status.message.clone_from(reason)).is_some()
     }
 
     pub(super) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {

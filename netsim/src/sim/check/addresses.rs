@@ -81,7 +81,10 @@ pub fn check_decisions(ctx: &mut Context, n: usize, core: &Core, new_records: &[
             _ => {}
         }
     }
-    if new_records.iter().any(|record| record.key.is_leader_owned() && record.key != Key::VoterSet) {
+    if new_records
+        .iter()
+        .any(|record| record.key.is_leader_owned() && record.key != Key::VoterSet && !record.is_provisional_task())
+    {
         check_leader(ctx, n, core);
     }
 }

@@ -14,6 +14,8 @@ use super::Checkers;
 use super::addresses::unsettled_address;
 use super::desired_state::{failing_rollout_allowance_us, stale_route, unconverged_service, unfinished_drain};
 use super::network::stale_table;
+use super::survivors::remaining_provisional;
+use super::volumes::remaining_hold;
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::engine::ImageBehavior;
@@ -72,7 +74,7 @@ impl ConvergenceChecker {
         let since_faults_ended = ctx.now.saturating_sub(self.faults_end_at);
         let now = ctx.now;
         self.sample_version_vectors(nodes, now);
-        let unmet = self.unmet_condition(nodes, now);
+        let unmet = self.unmet_condition(nodes, check, now);
         // Keep the maximum, so that the extra time still applies after the failing rollout has
         // ended.
         self.extra_convergence_us = self.extra_convergence_us.max(failing_rollout_allowance_us(nodes, now));
@@ -124,7 +126,7 @@ impl ConvergenceChecker {
 
     /// Returns the first convergence condition that does not hold yet, as an invariant id and a
     /// description.
-    fn unmet_condition(&self, nodes: &Nodes, now: u64) -> Option<(&'static str, String)> {
+    fn unmet_condition(&self, nodes: &Nodes, check: &Checkers, now: u64) -> Option<(&'static str, String)> {
         if let Some(n) = (0..nodes.len()).find(|n| !nodes[*n].gone && nodes[*n].core.is_none()) {
             return Some(("boot", format!("n{n} is not up")));
         }
@@ -153,6 +155,9 @@ impl ConvergenceChecker {
         let core = nodes[leader].core.as_ref()?;
         unconverged_service(nodes, now, core)
             .or_else(|| unfinished_drain(nodes, core))
+            .or_else(|| remaining_hold(core))
+            .or_else(|| remaining_provisional(core))
+            .or_else(|| check.rebalance.unfinished(core))
             .or_else(|| stale_route(nodes, now, core))
             .or_else(|| self.unconverged_network(nodes, core))
     }

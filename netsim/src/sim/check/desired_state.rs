@@ -235,13 +235,27 @@ pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'static str
 }
 
 /// Returns whether the service has no reservations, constraints or host ports, and its networks have
-/// free addresses, so that any active node can run it.
-fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
-    spec.task.resources.reserve_nano_cpus == 0
+/// free addresses, so that any active node can run it. The nodes of its volumes must be active.
+pub fn fits_anywhere(core: &Core, spec: &ServiceSpec) -> bool {
+    let is_active = |node: NodeId| {
+        core.query()
+            .node(node)
+            .is_some_and(|v| (v.liveness, v.spec.availability) == (Liveness::Alive, Availability::Active))
+    };
+    (spec.task.container.mounts.is_empty() || core.inspect().store().volumes().all(|binding| is_active(binding.node)))
+        && spec.task.resources.reserve_nano_cpus == 0
         && spec.task.resources.reserve_memory == 0
         && spec.task.placement.constraints.is_empty()
         && spec.host_ports().next().is_none()
         && has_free_addresses(core, spec)
+}
+
+/// Returns whether a simulated service is stateless. It does not use the product's own definition.
+pub fn is_plainly_stateless(spec: &ServiceSpec) -> bool {
+    let container = &spec.task.container;
+    matches!(spec.mode, Mode::Replicated(2..))
+        && container.mounts.is_empty()
+        && container.stop_after_disconnect.is_none()
 }
 
 fn is_working_image(image: &str) -> bool {

@@ -17,9 +17,12 @@ mod limits;
 mod membership;
 pub mod mesh;
 mod network;
+mod rebalance;
 mod records;
 mod rollout;
+mod survivors;
 pub mod tasks;
+mod volumes;
 
 use super::context::Context;
 use super::disk::Writes;
@@ -31,13 +34,15 @@ use lease::LeaseChecker;
 use limits::IdChecker;
 use membership::MembershipChecker;
 use peer_core::Core;
-use peer_core::io::PersistId;
+use peer_core::io::{PersistId, Timing};
 use peer_model::ids::NodeId;
 use peer_model::record::{Record, Term, Value};
+use rebalance::RebalanceChecker;
 use records::RecordChecker;
 use rollout::BudgetChecker;
-use std::time::Duration;
+use survivors::SurvivorChecker;
 use tasks::TaskChecker;
+use volumes::VolumeChecker;
 
 /// How far a node's store has been checked in the current generation.
 #[derive(Debug, Clone, Copy, Default)]
@@ -67,6 +72,12 @@ pub struct Checkers {
     pub ids: IdChecker,
     /// Checks the containers' addresses.
     pub addresses: AddressChecker,
+    /// Checks the data of bound volumes.
+    pub volumes: VolumeChecker,
+    /// Checks the reaction to the loss of the quorum.
+    pub survivors: SurvivorChecker,
+    /// Checks the planned moves of rebalancings.
+    pub rebalance: RebalanceChecker,
     /// The change counter of each router when its table was last checked.
     checked_tables: Vec<u64>,
     tasks: TaskChecker,
@@ -79,16 +90,19 @@ pub struct Checkers {
 
 impl Checkers {
     /// Creates the checkers for a cluster of `nodes` nodes.
-    pub fn new(nodes: usize, tombstone_retention: Duration) -> Self {
+    pub fn new(nodes: usize, timing: &Timing) -> Self {
         Self {
             disks: (0..nodes).map(|_| DiskModel::default()).collect(),
             lease: LeaseChecker::new(nodes),
             membership: MembershipChecker::new(nodes),
-            records: RecordChecker::new(nodes, tombstone_retention),
+            records: RecordChecker::new(nodes, timing.tombstone_retention),
             history: HistoryChecker::default(),
             budgets: BudgetChecker::default(),
             ids: IdChecker::new(nodes),
             addresses: AddressChecker::default(),
+            volumes: VolumeChecker::default(),
+            survivors: SurvivorChecker::default(),
+            rebalance: RebalanceChecker::new(timing.rebalance_delay),
             checked_tables: vec![0; nodes],
             tasks: TaskChecker::new(nodes),
             progress: vec![Progress::default(); nodes],
@@ -199,8 +213,10 @@ impl Checkers {
             self.records.record_write(ctx, nodes, record);
             self.history.record_write(record);
             ctx.log_verbose(Some(n), || describe_write(nodes, record));
-            if let Some(Value::Task(task)) = &record.value {
-                self.budgets.record_cancelled_replacement(nodes, n, task);
+            match &record.value {
+                Some(Value::Task(task)) => self.budgets.record_cancelled_replacement(nodes, n, task),
+                Some(Value::Rebalance(rebalance)) => self.rebalance.check_record(ctx, n, core, rebalance),
+                _ => {}
             }
         }
         addresses::check_decisions(ctx, n, core, &new_records);
@@ -220,6 +236,7 @@ impl Checkers {
         self.check_disk(ctx, nodes, n);
         self.budgets.prune_disruptions(nodes, ctx.now);
         self.check_networks(ctx, nodes, n);
+        self.survivors.check(ctx, nodes);
     }
 
     /// Checks the addresses of node `n` if it is the leader, and the tables that have changed.
@@ -250,6 +267,7 @@ fn describe_write(nodes: &Nodes, record: &Record) -> String {
             let at = task.node.and_then(|node| nodes.index_of(node));
             format!("write {}: {id:?} on {at:?}: {desired} {reason}", record.seq)
         }
+        Some(value @ (Value::Volume(_) | Value::Rebalance(_))) => format!("write {}: {value:?}", record.seq),
         Some(_) => format!("write {}: {:?}", record.seq, record.key),
         None => format!("write {}: removes {:?}", record.seq, record.key),
     }

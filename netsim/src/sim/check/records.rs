@@ -11,6 +11,7 @@
 use crate::invariants::Violation;
 use crate::invariants::records::{VersionHistory, check_status_progress, check_timestamp_bound, covers, version};
 use crate::sim::context::Context;
+use crate::sim::exemptions::Exemption;
 use crate::sim::node::Nodes;
 use crate::sim::requests::PendingRequest;
 use peer_core::inspect::PersistedState;
@@ -21,7 +22,7 @@ use peer_model::task::TaskStatus;
 use peer_model::time::WallTime;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::VersionVector;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -176,19 +177,13 @@ impl RecordChecker {
     /// Checks S2: node `n` has every write that its version vector covers, or a later version of
     /// the same key.
     fn check_version_vector(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
-        if nodes[n].was_restored {
-            return;
-        }
-        // Skip authors whose disk was rolled back. They may reuse a sequence number for a different
-        // write.
-        let rolled_back: BTreeSet<NodeId> = nodes.iter().filter(|node| node.was_restored).map(|node| node.id).collect();
         let Some(core) = nodes[n].core.as_ref() else { return };
         let checked_up_to = &mut self.checked_vectors[n];
         let mut violation = None;
         let mut overridden = false;
         for (log, number) in core.inspect().store().version_vector() {
             let from = checked_up_to.insert(*log, *number).unwrap_or(0);
-            if from >= *number || rolled_back.contains(&log.author) {
+            if from >= *number {
                 continue;
             }
             let claimed = (log.author, log.seq(from + 1))..=(log.author, log.seq(*number));
@@ -229,9 +224,11 @@ impl RecordChecker {
         }
         if let Some(Value::TaskStatus(status)) = &record.value {
             let before = self.task_statuses.insert(status.task, status.clone());
-            let before = before.filter(|before| !nodes.index_of(before.node).is_some_and(|n| nodes[n].was_restored));
             let violation = before.and_then(|before| check_status_progress(&before, status));
-            ctx.report(violation);
+            let was_restored = nodes.index_of(status.node).is_some_and(|n| nodes[n].was_restored);
+            if violation.is_some() && !(was_restored && ctx.is_exempt(Exemption::StatusAfterRestore)) {
+                ctx.report(violation);
+            }
         }
     }
 
@@ -307,10 +304,13 @@ impl RecordChecker {
         let Some(core) = nodes[n].core.as_ref() else { return false };
         let used = self.leader_voters.iter().filter(|(_, used_at)| *used_at >= request.sent_at).map(|(set, _)| set);
         let voter_sets: Vec<&VoterSet> = used.chain([core.inspect().voter_set()]).collect();
+        // A disk that was destroyed or restored since the request may have had the write.
         let has_write = |voter: &&NodeId| {
             let Some(o) = nodes.index_of(**voter) else { return true };
             let stored = nodes[o].disk.image().record(key);
-            nodes[o].was_restored || covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), index)
+            let is_restored =
+                nodes[o].was_restored && (nodes[o].starts_from_snapshot || nodes[o].started_at >= request.sent_at);
+            is_restored || covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), index)
         };
         if !voter_sets.iter().any(|set| set.is_majority(set.voters.iter().filter(has_write))) {
             ctx.report_violation("S3", || {
@@ -320,7 +320,8 @@ impl RecordChecker {
         // A sole voter commits writes on its own. If its clock was days ahead, the other nodes
         // reject those writes and the machine is replaced, so the writes are lost.
         let is_rejected = |voter: &NodeId| nodes.index_of(*voter).is_none_or(|o| nodes[o].writes_rejected);
-        let is_lost = core.inspect().voter_set().voters.iter().all(is_rejected);
+        let is_lost =
+            core.inspect().voter_set().voters.iter().all(is_rejected) && ctx.is_exempt(Exemption::SoleVoterClockAhead);
         if !is_lost {
             self.committed_writes.push((key.clone(), index));
         }

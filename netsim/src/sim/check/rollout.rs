@@ -3,14 +3,20 @@
 use super::mesh::check_deregistered;
 use crate::invariants::rollout::{DisruptionBudgets, is_replaced};
 use crate::sim::context::Context;
+use crate::sim::exemptions::Exemption;
 use crate::sim::node::Nodes;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use std::collections::BTreeSet;
 
 /// The disruption budget of each service, and the slots that count against it.
 #[derive(Debug, Default)]
 pub struct BudgetChecker {
     budgets: DisruptionBudgets,
+    /// Replacements that the leader cancelled while neither they nor the old task were reported as
+    /// running. Such a task may start serving while the decision is in transit. Otherwise an update
+    /// to a working revision would have to wait until the broken revision times out.
+    cancelled: BTreeSet<TaskId>,
 }
 
 impl BudgetChecker {
@@ -63,9 +69,12 @@ impl BudgetChecker {
             }
             return;
         }
+        if self.cancelled.contains(&id) && ctx.is_exempt(Exemption::CancelledReplacement) {
+            return;
+        }
         let violations =
             self.budgets.check_stop(&task, now, |service, slot| is_disruption_over(nodes, now, service, slot));
-        if ctx.is_fault_free() {
+        if !violations.is_empty() && (ctx.is_fault_free() || !ctx.is_exempt(Exemption::BudgetDuringFault)) {
             for violation in violations {
                 ctx.report(Some(violation));
             }
@@ -79,7 +88,7 @@ impl BudgetChecker {
         let runs = |id| core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
         let old_stays = core.inspect().store().task(old).is_some_and(|t| t.desired.is_live());
         if task.desired == DesiredState::Shutdown && old_stays && !runs(old) && !runs(task.id) {
-            self.budgets.mark_cancelled(task.id);
+            self.cancelled.insert(task.id);
         }
     }
 

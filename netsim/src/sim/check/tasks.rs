@@ -10,6 +10,7 @@
 //! - U3: a paused update creates no new tasks, and a rollout's state only moves forward.
 
 use super::records::RecordChecker;
+use super::survivors::check_provisional;
 use crate::invariants::rollout::check_rollout_progress;
 use crate::invariants::tasks::{
     Reservations, check_at_most_once, check_single_container, reverts_without_rollback, uses_paused_revision,
@@ -17,6 +18,7 @@ use crate::invariants::tasks::{
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::engine::Container;
+use crate::sim::exemptions::Exemption;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::engine::EngineOp;
@@ -26,7 +28,7 @@ use peer_model::record::{Key, Record, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::spec;
 use peer_model::task::{DesiredState, Slot, Task};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// P7 is checked once per this many events in which the leader wrote a task.
 const REPLAN_CHECK_INTERVAL: u64 = 4;
@@ -41,6 +43,8 @@ pub struct TaskChecker {
     rollouts: BTreeMap<ServiceId, Vec<(Stamp, Rollout)>>,
     /// The node to which each task was first assigned.
     task_nodes: BTreeMap<TaskId, NodeId>,
+    /// The provisional tasks that no leader has adopted.
+    provisional: BTreeSet<TaskId>,
     /// Each node's version of each rollout after its last event.
     rollout_versions: Vec<BTreeMap<ServiceId, Stamp>>,
     /// Number of events in which a leader wrote a task.
@@ -51,7 +55,13 @@ impl TaskChecker {
     /// Creates the checker for a cluster of `nodes` nodes.
     pub fn new(nodes: usize) -> Self {
         let rollout_versions = vec![BTreeMap::new(); nodes];
-        Self { rollouts: BTreeMap::new(), task_nodes: BTreeMap::new(), rollout_versions, decisions: 0 }
+        Self {
+            rollouts: BTreeMap::new(),
+            task_nodes: BTreeMap::new(),
+            provisional: BTreeSet::new(),
+            rollout_versions,
+            decisions: 0,
+        }
     }
 
     /// Forgets the view of node `n`, whose process is about to end.
@@ -74,8 +84,19 @@ impl TaskChecker {
             if !record.key.is_leader_owned() {
                 continue;
             }
+            if let (Some(Value::Task(task)), Some(core)) = (&record.value, &nodes[n].core) {
+                if record.is_provisional_task() {
+                    self.task_nodes.insert(task.id, nodes[n].id);
+                    self.provisional.insert(task.id);
+                    check_provisional(ctx, nodes, n, core, task);
+                    continue;
+                }
+                if !task.is_provisional && self.provisional.remove(&task.id) {
+                    ctx.coverage.hit("a provisional replica was adopted");
+                }
+            }
             decided |= matches!(record.key, Key::Task(_));
-            if !nodes[n].was_restored && !terms.contains(&Some(record.stamp.term)) {
+            if !terms.contains(&Some(record.stamp.term)) {
                 let (key, term) = (&record.key, record.stamp.term.round);
                 ctx.report_violation("P1", || {
                     format!("n{n} wrote {key:?} in term {term}, which it does not lead; its terms: {terms:?}")
@@ -133,7 +154,7 @@ impl TaskChecker {
             None => drop(self.task_nodes.insert(task.id, target)),
         }
         let Some(core) = nodes[n].core.as_ref() else { return };
-        let mut violation = check_placement(core, task, target);
+        let mut violation = check_placement(ctx, core, task, target);
         let rollout = core.inspect().store().rollout(task.service);
         let current = core.inspect().store().service(task.service).map(|s| s.current);
         let spec = |revision| spec::parse(&core.inspect().store().revision(task.service, revision)?.spec_json).ok();
@@ -170,16 +191,17 @@ fn check_slot(ctx: &mut Context, nodes: &Nodes, n: usize, task: TaskId) {
         let is_at_most_once = c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
         is_at_most_once.then_some((c.plan.service, c.plan.context.slot))
     };
-    let Some(slot) = nodes[n].engine.running(task).find_map(slot_of).filter(|_| can_stop_containers(ctx, nodes, n))
-    else {
-        return;
-    };
+    let Some(slot) = nodes[n].engine.running(task).find_map(slot_of) else { return };
     let containers = nodes.iter().enumerate().flat_map(|(o, node)| {
-        let here = node.engine.containers.values().filter(|c| slot_of(c) == Some(slot));
+        let here = node.engine.containers.values().filter(|c| slot_of(c) == Some(slot) && c.plan.task != task);
         here.map(move |c| (c.plan.task, o))
     });
-    let stoppable: Vec<(TaskId, usize)> = containers.filter(|(_, o)| can_stop_containers(ctx, nodes, *o)).collect();
-    ctx.report(check_at_most_once(task, n, stoppable));
+    for (other, o) in containers {
+        let is_excusable = !can_stop_containers(ctx, nodes, n) || !can_stop_containers(ctx, nodes, o);
+        if !(is_excusable && ctx.is_exempt(Exemption::FencingWithoutAgent)) {
+            ctx.report(check_at_most_once(task, n, [(other, o)]));
+        }
+    }
 }
 
 fn can_stop_containers(ctx: &Context, nodes: &Nodes, n: usize) -> bool {
@@ -229,7 +251,7 @@ fn check_replan_is_noop(ctx: &mut Context, nodes: &Nodes, n: usize) {
 
 /// Returns the invariant id and a message if assigning `task` to `target` is invalid according to
 /// the leader's own state.
-fn check_placement(core: &Core, task: &Task, target: NodeId) -> Option<(&'static str, String)> {
+pub fn check_placement(ctx: &mut Context, core: &Core, task: &Task, target: NodeId) -> Option<(&'static str, String)> {
     let id = task.id;
     let views = core.query().nodes();
     let Some(view) = views.iter().find(|v| v.id == target) else {
@@ -267,7 +289,7 @@ fn check_placement(core: &Core, task: &Task, target: NodeId) -> Option<(&'static
         view.description.as_ref().map_or((0, 0), |description| (description.nano_cpus, description.memory_bytes));
     // Two leaders may have overcommitted the node earlier. This assignment is not the cause of
     // that.
-    if reserved.check_capacity(cpus, memory).is_some() {
+    if reserved.check_capacity(cpus, memory).is_some() && ctx.is_exempt(Exemption::OvercommittedNode) {
         return None;
     }
     reserved.add(spec);

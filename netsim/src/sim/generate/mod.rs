@@ -5,6 +5,7 @@
 //! Changing one changes the plan of every seed.
 
 mod networks;
+mod placement;
 
 use super::plan::*;
 use crate::rng::Rng;
@@ -90,6 +91,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
             .copied()
             .flatten()
             .filter(|_| profile != Profile::Rewind),
+        rebalance_delay_s: None,
         nodes_without_router: Vec::new(),
         router_stall_permille: 0,
     };
@@ -98,6 +100,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
         profile: profile.name().to_owned(),
         description: String::new(),
         invariant: String::new(),
+        without_exemption: None,
         nodes: size.nodes,
         secs: size.secs,
         conditions,
@@ -109,6 +112,8 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     add_at_most_once_service(&mut plan);
     networks::add_networks(&mut plan);
     add_racing_operators(&mut plan);
+    placement::add_volumes(&mut plan);
+    placement::add_rebalancing(&mut plan);
     let mut rng = Rng::for_purpose(seed, "faults");
     let enabled: Vec<bool> = match profile {
         Profile::Calm => vec![false; FAULT_KINDS],
@@ -135,6 +140,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     for rare in RARE_FAULTS {
         rare.add_to(&mut plan, profile);
     }
+    placement::add_quorum_loss(&mut plan, profile);
     plan.faults.sort_by_key(|fault| fault.at_ms);
     plan
 }
@@ -231,6 +237,7 @@ fn random_service_params(rng: &mut Rng, port: u16) -> ServiceParams {
         omit_update_config: false,
         networks: Vec::new(),
         dns_round_robin: false,
+        volume: None,
     }
 }
 

@@ -63,11 +63,13 @@ fn plan(nodes: usize, seed: u64) -> Plan {
         keep_nodes_down: false,
         tombstone_retention_s: None,
         // Every table lists every node, so thousands of them do not fit into one process.
+        rebalance_delay_s: None,
         nodes_without_router: (0..nodes).collect(),
         router_stall_permille: 0,
     };
     let (profile, description, invariant) = ("scale".to_owned(), String::new(), String::new());
     Plan {
+        without_exemption: None,
         seed,
         profile,
         description,

@@ -130,6 +130,9 @@ impl FakeAgent {
             }
             Request::RotateObject { .. }
             | Request::RotateMetricsToken { .. }
+            | Request::UpdateVolume { .. }
+            | Request::Rebalance { .. }
+            | Request::SetRebalancePolicy(_)
             | Request::Leave
             | Request::Recover
             | Request::Stop => accept(String::new(), Hlc(0)),

@@ -166,6 +166,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         awaits_quorum: false,
         port_conflicts: BTreeMap::new(),
         virtual_ips: Default::default(),
+        remaining_moves: 0,
     }
 }
 
@@ -219,6 +220,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
             updated: NOW,
             replaces: None,
             in_rollout: false,
+            is_provisional: false,
             message: String::new(),
             addresses: Default::default(),
         },
@@ -250,6 +252,7 @@ pub fn snapshot() -> Snapshot {
         leader_since: Some(StartTime { at: NOW, is_exact: true }),
         has_quorum: true,
         task_history: peer_model::limits::DEFAULT_TASK_HISTORY,
+        rebalance_policy: Default::default(),
         records: 17,
         disk_error: None,
         conflicts: Vec::new(),

@@ -73,7 +73,7 @@ fn message(object: &str, write: WriteId) -> String {
 }
 
 /// Names the object of a record. A tombstone has no name, so other records are used too.
-fn describe(record: &Record, store: &Store) -> String {
+pub fn describe(record: &Record, store: &Store) -> String {
     match (&record.key, record.value.as_ref().or_else(|| store.get(&record.key))) {
         (_, Some(Value::Service(service))) => format!("service {}", service.name),
         (_, Some(Value::Object(object))) => format!("{} {}", object.kind.as_str(), object.name),
@@ -86,6 +86,15 @@ fn describe(record: &Record, store: &Store) -> String {
         (Key::Cluster, _) => "the join token".to_owned(),
         (Key::TaskHistoryLimit, _) => "the task history limit".to_owned(),
         (Key::NetworkSettings, _) => "the network settings".to_owned(),
+        (Key::MetricsSalt, _) => "the metrics token".to_owned(),
+        (Key::Volume(name), _) => format!("volume {name}"),
+        (Key::Rebalance(id), _) => {
+            format!(
+                "the rebalancing of service {}",
+                store.service(*id).map_or_else(|| id.to_string(), |s| s.name.clone())
+            )
+        }
+        (Key::RebalancePolicy, _) => "the rebalancing policy".to_owned(),
         _ => "the cluster".to_owned(),
     }
 }

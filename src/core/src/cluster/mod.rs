@@ -9,7 +9,7 @@ mod records;
 pub mod references;
 mod specs;
 
-pub use conflicts::Conflicts;
+pub use conflicts::{Conflicts, describe};
 pub use members::Members;
 pub use records::StoreExt;
 pub use specs::SpecCache;

@@ -4,6 +4,7 @@ use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use peer_model::node::{NodeDescription, NodeSpec};
+use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::service::Service;
 use peer_model::task::Task;
@@ -50,9 +51,30 @@ pub trait StoreExt {
 
     /// Returns a node's standalone containers, if it has reported any.
     fn attachments(&self, node: NodeId) -> Option<&Attachments>;
+
+    /// Returns the remaining moves of a service's latest rebalancing, if it ever had one.
+    fn moves(&self, service: ServiceId) -> Option<&Moves>;
+
+    /// Returns the rebalancing policy, or the default if there is no record.
+    fn rebalance_policy(&self) -> RebalancePolicy;
 }
 
 impl StoreExt for Store {
+    fn moves(&self, service: ServiceId) -> Option<&Moves> {
+        if let Value::Rebalance(rebalance) = self.get(&Key::Rebalance(service))? {
+            Some(&rebalance.moves)
+        } else {
+            None
+        }
+    }
+
+    fn rebalance_policy(&self) -> RebalancePolicy {
+        match self.get(&Key::RebalancePolicy) {
+            Some(Value::RebalancePolicy(policy)) => *policy,
+            _ => RebalancePolicy::default(),
+        }
+    }
+
     fn network_settings(&self) -> NetworkSettings {
         match self.get(&Key::NetworkSettings) {
             Some(Value::NetworkSettings(settings)) => settings.clone(),

@@ -2,7 +2,7 @@
 
 use super::StoreExt;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
-use peer_model::network::OverlayAttachment;
+use peer_model::network::{Ipv4Net, OverlayAttachment};
 use peer_model::object::{FileContent, FileRef, NetworkRef, Object, ObjectKind, ResolvedFile, ResolvedNetwork};
 use peer_model::record::{Key, Value};
 use peer_model::spec::ServiceSpec;
@@ -72,17 +72,22 @@ impl<'a> Resolver<'a> {
     /// Returns how a container on `node` joins a network. `address` is a task's address. Returns
     /// `None` until the network's subnet, and the node's block if it needs one, have arrived.
     pub fn overlay(&self, network: ObjectId, node: NodeId, address: Option<Ipv4Addr>) -> Option<OverlayAttachment> {
-        let subnet =
-            self.store.subnet(network).filter(|s| address.is_none_or(|address| s.prefix.contains(&address)))?;
-        if self.store.object(ObjectKind::Network, network).is_some_and(|o| o.created != subnet.network_created) {
-            return None;
-        }
-        let block = if subnet.attachable { *self.store.node_blocks(node)?.blocks.get(&network)? } else { None };
-        block.is_none_or(|block| subnet.prefix.contains(&block)).then(|| OverlayAttachment {
-            subnet: subnet.clone(),
-            block,
-            address,
-        })
+        let is_attachable = self.store.subnet(network)?.attachable;
+        let block = if is_attachable { *self.store.node_blocks(node)?.blocks.get(&network)? } else { None };
+        self.attachment(network, block, address)
+    }
+
+    fn attachment(
+        &self,
+        network: ObjectId,
+        block: Option<Ipv4Net>,
+        address: Option<Ipv4Addr>,
+    ) -> Option<OverlayAttachment> {
+        let subnet = self.store.subnet(network)?;
+        let is_valid = address.is_none_or(|address| subnet.prefix.contains(&address))
+            && block.is_none_or(|block| subnet.prefix.contains(&block))
+            && self.store.object(ObjectKind::Network, network).is_none_or(|o| o.created == subnet.network_created);
+        is_valid.then(|| OverlayAttachment { subnet: subnet.clone(), block, address })
     }
 
     /// Returns the id of the network that a reference names.
@@ -116,7 +121,11 @@ impl<'a> Resolver<'a> {
         let node = task.node?;
         let has_router = self.store.description(node).is_some_and(|d| d.network.available().is_some());
         let (overlay, aliases) = match task.addresses.get(&id).filter(|_| has_router && object.is_some()) {
-            Some(address) => (Some(self.overlay(id, node, Some(*address))?), Vec::new()),
+            Some(address) => {
+                // Only a leader allocates blocks, and a task with its own address needs none.
+                let without_block = || self.attachment(id, None, Some(*address)).filter(|_| task.is_provisional);
+                (Some(self.overlay(id, node, Some(*address)).or_else(without_block)?), Vec::new())
+            }
             None => {
                 let aliases = reference.aliases.iter().map(String::as_str).filter(|alias| *alias != service);
                 let names = [service].into_iter().chain(aliases);

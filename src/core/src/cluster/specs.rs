@@ -1,9 +1,11 @@
 //! Cache of parsed service specs.
 
+use super::StoreExt;
 use crate::outbox::Outbox;
 use peer_model::ids::ServiceId;
 use peer_model::record::RevisionId;
-use peer_model::spec::{self, ServiceSpec};
+use peer_model::spec::{self, ServiceSpec, VolumeClaim};
+use peer_model::task::Task;
 use peer_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,6 +49,15 @@ impl SpecCache {
                 None
             }
         }
+    }
+
+    /// Returns the volumes that a task claims. See [`ServiceSpec::volume_claims`].
+    pub fn claims(&self, task: &Task, store: &Store) -> Vec<VolumeClaim> {
+        let Some(spec) = self.get(task.revision).filter(|spec| !spec.task.container.mounts.is_empty()) else {
+            return Vec::new();
+        };
+        let current = store.service(task.service).and_then(|service| self.get(store.effective_revision(service)));
+        spec.volume_claims(current.unwrap_or(spec), task.service, task.slot)
     }
 
     /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its

@@ -3,7 +3,6 @@
 //! A new leader first reads all records from a majority of the voters. It then plans and writes
 //! decisions under its term, and only while it holds the lease (R5).
 
-mod addresses;
 mod clock_check;
 mod commits;
 mod garbage;
@@ -20,10 +19,10 @@ use peer_lease::Lease;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
-use peer_model::record::{Key, Stamp, Term, Value};
+use peer_model::record::{Hlc, Key, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::time::{MonoTime, Now, WallTime, earlier_deadline};
-use peer_model::wire::message::{Message, PermitRequest};
+use peer_model::wire::message::{CommittedVersion, Message, PermitRequest};
 use peer_network::allocator::Allocator;
 use peer_orchestrator::SoftState;
 use peer_store::Store;
@@ -32,11 +31,12 @@ use planner::Planner;
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
 use std::collections::BTreeSet;
+use std::time::Duration;
 use voter_sync::VoterSync;
 
 /// The leader's role. Its methods do nothing while this node is not the leader.
-#[derive(Default)]
 pub struct Leader {
+    rebalance_delay: Duration,
     state: Option<Box<LeaderState>>,
 }
 
@@ -60,6 +60,11 @@ pub struct Step {
 }
 
 impl Leader {
+    /// Creates the role of a node that does not lead yet. See [`crate::io::Timing::rebalance_delay`].
+    pub fn new(rebalance_delay: Duration) -> Self {
+        Self { rebalance_delay, state: None }
+    }
+
     /// Starts the leader's work after this node has acquired the lease.
     pub fn start(
         &mut self,
@@ -85,7 +90,12 @@ impl Leader {
             voter_sync: VoterSync::new(rng.random_range(1..u64::MAX), now.mono),
             clock_check: ClockCheck::new(store, now.mono),
             commits: Commits::default(),
-            planner: Planner::new(term, SoftState::new(now.mono, down), Allocator::new(rng.random())),
+            planner: Planner::new(
+                term,
+                SoftState::new(now.mono, down),
+                Allocator::new(rng.random()),
+                self.rebalance_delay,
+            ),
             permit_issuer: PermitIssuer::new(rng.random_range(1..u64::MAX)),
         }));
     }
@@ -138,15 +148,31 @@ impl Leader {
         let mut responses = Vec::new();
         let confirmed = commits.step(*term, cluster, &mut responses, now);
         let voter_change_unblocked = voter_sync.check_baseline(&cluster.store, &mut cluster.lease, now.mono);
-        let wrote = planner.is_due(now.mono) && planner.plan(cluster, rng, outbox, now).write(&mut cluster.store, now);
+        let mut planned = false;
+        if planner.is_due(now.mono) {
+            let mut decisions = planner.plan(cluster, rng, outbox, now);
+            let any_version = Stamp { term: Term::ZERO, hlc: Hlc(0), author: cluster.me() };
+            for name in std::mem::take(&mut decisions.awaited_volumes) {
+                commits.handle_request(cluster.me(), Key::Volume(name), any_version, now.mono);
+                planned = true;
+            }
+            planned |= decisions.write(&mut cluster.store, now);
+        }
         responses.extend(permit_issuer.respond(&mut planner.soft_state, cluster, now));
-        Step { progressed: confirmed || wrote || voter_change_unblocked || !responses.is_empty(), responses }
+        Step { progressed: confirmed || planned || voter_change_unblocked || !responses.is_empty(), responses }
     }
 
     /// Records a commit request for a later step, even while the leader is still catching up.
     pub fn handle_commit_request(&mut self, from: NodeId, key: Key, after: Stamp, now: MonoTime) {
         if let Some(state) = &mut self.state {
             state.commits.handle_request(from, key, after, now);
+        }
+    }
+
+    /// Handles the response to a commit request of this node.
+    pub fn handle_committed(&mut self, version: &CommittedVersion) {
+        if let Some(state) = &mut self.state {
+            state.planner.handle_committed(version);
         }
     }
 

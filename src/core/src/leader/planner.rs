@@ -1,25 +1,26 @@
 //! Planning: runs the orchestrator and the address allocator, and turns their changes into writes.
 
-use super::{addresses, garbage};
+use super::garbage;
+use crate::cluster::ClusterState;
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
+use crate::planning::{self, addresses, node_infos};
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::invariants;
-use peer_model::node::Liveness;
-use peer_model::object::FileRef;
-use peer_model::record::{Key, Term, Value};
+use peer_model::rebalance::{Moves, Rebalance};
+use peer_model::record::{Key, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::spec::ServiceSpec;
 use peer_model::time::{MonoTime, Now};
+use peer_model::volume::VolumeBinding;
+use peer_model::wire::message::CommittedVersion;
 use peer_network::allocator::Allocator;
-use peer_orchestrator::{Change, Orphan, ReconcileInput, ServiceState, SoftState};
+use peer_orchestrator::{Change, ReconcileInput, SoftState, VolumeState};
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ const PLAN_DEBOUNCE: Duration = Duration::from_millis(5);
 /// The pause after a plan, per task. Planning visits every task, so the pause leaves time for other
 /// work.
 const COOLDOWN_PER_TASK: Duration = Duration::from_micros(4);
+/// How often the planner repeats its requests for the commitment of volume bindings.
+const COMMIT_RETRY_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Schedules and runs the plans of one term.
 pub struct Planner {
@@ -38,7 +41,9 @@ pub struct Planner {
     plan_at: Option<MonoTime>,
     /// The earliest time at which a change may trigger another plan.
     cooldown_until: MonoTime,
-
+    rebalance_delay: Duration,
+    /// The latest version of each binding that was committed in this term.
+    committed_volumes: BTreeMap<String, Stamp>,
     /// Cached scheduling information about all nodes. Cleared when any node changes.
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
 }
@@ -51,12 +56,17 @@ pub struct Decisions {
     changes: Vec<(Key, Option<Value>)>,
     /// Deletions of records that other nodes write, such as statuses and revisions.
     deletions: Vec<(Key, Option<Value>)>,
+    /// Changes of ordered records. They are written as proposals, like the changes of operators.
+    proposals: Vec<(Key, Option<Value>)>,
+    /// The volumes whose bindings must be committed before a task can start.
+    pub awaited_volumes: BTreeSet<String>,
 }
 
 impl Decisions {
     /// Writes the decisions to the store. Returns true if there were any.
     pub fn write(self, store: &mut Store, now: Now) -> bool {
-        let wrote = !self.changes.is_empty() || !self.deletions.is_empty();
+        let wrote = !self.changes.is_empty() || !self.deletions.is_empty() || !self.proposals.is_empty();
+        store.propose(self.proposals, now);
         store.write(self.changes, self.term, now);
         store.write(self.deletions, Term::ZERO, now);
         wrote
@@ -65,8 +75,28 @@ impl Decisions {
 
 impl Planner {
     /// Creates a planner that has no plan scheduled.
-    pub fn new(term: Term, soft_state: SoftState, allocator: Allocator) -> Self {
-        Self { soft_state, allocator, term, plan_at: None, cooldown_until: MonoTime(0), nodes: None }
+    pub fn new(term: Term, soft_state: SoftState, allocator: Allocator, rebalance_delay: Duration) -> Self {
+        Self {
+            soft_state,
+            allocator,
+            term,
+            plan_at: None,
+            cooldown_until: MonoTime(0),
+            rebalance_delay,
+            committed_volumes: BTreeMap::new(),
+            nodes: None,
+        }
+    }
+
+    /// Schedules a plan if `version` is a volume's binding that was not known to be committed.
+    pub fn handle_committed(&mut self, version: &CommittedVersion) {
+        if let Key::Volume(name) = &version.key
+            && version.stamp.term == self.term
+            && self.committed_volumes.get(name) < Some(&version.stamp)
+        {
+            self.committed_volumes.insert(name.clone(), version.stamp);
+            self.schedule([]);
+        }
     }
 
     /// Returns when the next plan is due.
@@ -108,7 +138,7 @@ impl Planner {
         let mut rng = ChaCha8Rng::seed_from_u64(rng.random());
         let shortages = self.allocator.shortages().clone();
         let (mut plan, tasks) = {
-            let input = reconcile_input(cluster, &nodes, &shortages, self.term);
+            let input = self.reconcile_input(cluster, &nodes, &shortages);
             let tasks: usize = input.services.values().map(|state| state.tasks.len()).sum();
             let plan = peer_orchestrator::reconcile(&input, &mut self.soft_state, now, &mut || {
                 TaskId::from_u128(rng.random())
@@ -118,12 +148,14 @@ impl Planner {
         };
         self.nodes = Some(nodes);
         self.cooldown_until = now.mono + COOLDOWN_PER_TASK * u32::try_from(tasks).unwrap_or(u32::MAX);
-        self.plan_at = plan.wake_at.map(|wake| wake.max(now.mono + PLAN_DEBOUNCE));
+        let commit_retry = (!plan.awaited_volumes.is_empty()).then(|| now.mono + COMMIT_RETRY_INTERVAL);
+        let timers = [plan.wake_at, commit_retry, Some(self.soft_state.next_rebalance_check())];
+        self.plan_at = timers.into_iter().flatten().min().map(|wake| wake.max(now.mono + PLAN_DEBOUNCE));
         let mut changes = addresses::allocate(&mut self.allocator, cluster, &mut plan.changes, now.wall);
         if *self.allocator.shortages() != shortages {
             self.schedule([]);
         }
-        let mut deletions = Vec::new();
+        let (mut deletions, mut proposals) = (Vec::new(), Vec::new());
         for change in plan.changes {
             match change {
                 Change::PutTask(task) => {
@@ -151,10 +183,44 @@ impl Planner {
                     changes.push((Key::Rollout(rollout.service), Some(Value::Rollout(rollout))));
                 }
                 Change::RemoveRollout(service) => changes.push((Key::Rollout(service), None)),
+                Change::PutVolume(binding) => {
+                    proposals.push((Key::Volume(binding.name.clone()), Some(Value::Volume(binding))))
+                }
+                Change::PutRebalance(rebalance) => proposals.push(rebalance_write(rebalance)),
             }
         }
         garbage::collect(&cluster.store, &mut changes, &mut deletions, now);
-        Decisions { term: self.term, changes, deletions }
+        let is_orphaned = |r: &&Rebalance| !r.moves.is_empty() && cluster.store.service(r.service).is_none();
+        let cleared = |r: &Rebalance| Rebalance { service: r.service, moves: Moves::new(), is_automatic: true };
+        proposals.extend(cluster.store.rebalances().filter(is_orphaned).map(cleared).map(rebalance_write));
+        Decisions { term: self.term, changes, deletions, proposals, awaited_volumes: plan.awaited_volumes }
+    }
+
+    fn reconcile_input<'a>(
+        &self,
+        cluster: &'a ClusterState,
+        nodes: &'a BTreeMap<NodeId, NodeInfo>,
+        shortages: &'a BTreeMap<ObjectId, String>,
+    ) -> ReconcileInput<'a> {
+        let store = &cluster.store;
+        let stamp = |key: Key| store.record(&key).map(|record| record.stamp);
+        let unplaced = store.tasks().filter(|task| task.node.is_none() && task.desired.is_live()).map(|task| task.id);
+        let volume_state = |binding: &VolumeBinding| VolumeState {
+            binding: binding.clone(),
+            is_committed: self.committed_volumes.get(&binding.name).copied()
+                == stamp(Key::Volume(binding.name.clone())),
+        };
+        ReconcileInput {
+            inherited: unplaced.filter(|id| stamp(Key::Task(*id)).is_some_and(|s| s.term < self.term)).collect(),
+            address_shortage: Box::new(move |spec: &ServiceSpec| {
+                let resolver = Resolver::new(cluster.id, store);
+                let mut networks = spec.task.container.networks.iter().filter(|_| !shortages.is_empty());
+                networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
+            }),
+            volumes: store.volumes().map(volume_state).collect(),
+            rebalance_delay: self.rebalance_delay,
+            ..planning::reconcile_input(cluster, nodes)
+        }
     }
 
     /// Returns the changes that another plan would make now, unless a plan is already due.
@@ -171,7 +237,7 @@ impl Planner {
             TaskId::from_u128(next)
         };
         let mut plan = peer_orchestrator::reconcile(
-            &reconcile_input(cluster, &nodes, self.allocator.shortages(), self.term),
+            &self.reconcile_input(cluster, &nodes, self.allocator.shortages()),
             &mut soft_state,
             now,
             &mut new_id,
@@ -182,67 +248,13 @@ impl Planner {
     }
 }
 
+fn rebalance_write(rebalance: Rebalance) -> (Key, Option<Value>) {
+    (Key::Rebalance(rebalance.service), Some(Value::Rebalance(rebalance)))
+}
+
 fn log_rollout_state(rollout: &Rollout, store: &Store, outbox: &mut Outbox) {
     if store.rollout(rollout.service).is_none_or(|old| old.state != rollout.state) {
         let (service, state, message) = (rollout.service, rollout.state.as_str(), rollout.message.clone());
         outbox.notice(Notice::RolloutState { service, state, message });
     }
-}
-
-fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
-    let liveness_by_node = cluster.members.liveness();
-    let info = |id: NodeId| {
-        let description = cluster.store.description(id)?.clone();
-        let liveness = liveness_by_node.get(&id).copied().unwrap_or(Liveness::Down);
-        Some((id, NodeInfo { id, description, spec: cluster.store.node_spec(id), liveness }))
-    };
-    cluster.store.nodes().into_iter().filter_map(info).collect()
-}
-
-fn reconcile_input<'a>(
-    cluster: &'a ClusterState,
-    nodes: &'a BTreeMap<NodeId, NodeInfo>,
-    shortages: &'a BTreeMap<ObjectId, String>,
-    term: Term,
-) -> ReconcileInput<'a> {
-    let mut services: BTreeMap<ServiceId, ServiceState<'a>> = BTreeMap::new();
-    for service in cluster.store.services() {
-        let rollout = cluster.store.rollout(service.id);
-        services.insert(service.id, ServiceState { service, specs: BTreeMap::new(), rollout, tasks: Vec::new() });
-    }
-    let mut orphans = Vec::new();
-    let mut inherited = BTreeSet::new();
-    let is_from_earlier_term = |id: TaskId| cluster.store.record(&Key::Task(id)).is_some_and(|r| r.stamp.term < term);
-    for task in cluster.store.tasks() {
-        if task.node.is_none() && task.desired.is_live() && is_from_earlier_term(task.id) {
-            inherited.insert(task.id);
-        }
-        let status = cluster.store.status_of(task);
-        match services.get_mut(&task.service) {
-            Some(state) => state.tasks.push((task, status)),
-            None => {
-                let spec = cluster.specs.get(task.revision).cloned();
-                orphans.push(Orphan { task, status, spec });
-            }
-        }
-    }
-    for state in services.values_mut() {
-        let referenced = [Some(state.service.current), state.service.previous, state.rollout.map(|r| r.to)];
-        let referenced = referenced.into_iter().chain([state.rollout.and_then(|r| r.from)]).flatten();
-        for id in referenced.chain(state.tasks.iter().map(|(t, _)| t.revision)) {
-            if let Entry::Vacant(entry) = state.specs.entry(id)
-                && let Some(spec) = cluster.specs.get(id)
-            {
-                entry.insert(spec.clone());
-            }
-        }
-    }
-    let is_template = Box::new(|file: &FileRef| Resolver::new(cluster.id, &cluster.store).is_template(file));
-    let address_shortage = Box::new(|spec: &ServiceSpec| {
-        let resolver = Resolver::new(cluster.id, &cluster.store);
-        let mut networks = spec.task.container.networks.iter().filter(|_| !shortages.is_empty());
-        networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
-    });
-    let history_limit = cluster.store.task_history();
-    ReconcileInput { services, nodes, orphans, inherited, history_limit, is_template, address_shortage }
 }

@@ -11,11 +11,17 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::spec::PublishMode;
-use peer_model::task::TaskStatus;
-use peer_model::time::Now;
+use peer_model::task::{Task, TaskStatus};
+use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
 use peer_worker::{Assignment, Worker};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long after its start an agent waits for another node's records before it starts a container
+/// on a bound volume. The volume may have been released or moved in the meantime. The wait is
+/// limited, because a task must not depend on other nodes.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The tasks that are assigned to this node.
 pub struct LocalTasks {
@@ -25,12 +31,52 @@ pub struct LocalTasks {
     me: NodeId,
     /// Statuses that are not yet written to the store.
     unwritten_statuses: Vec<TaskStatus>,
+    /// The end of [`SYNC_TIMEOUT`]. `None` once the records are current or the time has passed.
+    sync_deadline: Option<MonoTime>,
 }
 
 impl LocalTasks {
     /// Creates an empty set of tasks for the node in `owner`.
-    pub fn new(owner: ContainerOwner, worker: Worker) -> Self {
-        Self { worker, cluster: owner.cluster, me: owner.node, unwritten_statuses: Vec::new() }
+    pub fn new(owner: ContainerOwner, worker: Worker, now: MonoTime) -> Self {
+        let sync_deadline = Some(now + SYNC_TIMEOUT);
+        Self { worker, cluster: owner.cluster, me: owner.node, unwritten_statuses: Vec::new(), sync_deadline }
+    }
+
+    /// Returns when [`LocalTasks::end_sync_wait`] must be called at the latest.
+    pub fn sync_deadline(&self) -> Option<MonoTime> {
+        self.sync_deadline
+    }
+
+    /// Allows tasks with bound volumes to start, because this node has current records or has
+    /// waited long enough for them.
+    pub fn end_sync_wait(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        if self.sync_deadline.take().is_some() {
+            self.volumes_changed(store, specs, outbox, now);
+        }
+    }
+
+    /// Updates the tasks with mounts after a binding or a service's claims may have changed.
+    pub fn volumes_changed(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live()) {
+            if specs.get(task.revision).is_some_and(|spec| !spec.task.container.mounts.is_empty()) {
+                self.assign(task.id, store, specs, outbox, now);
+            }
+        }
+    }
+
+    /// Returns why the task must not start a container now. The leader stops such a task too, but
+    /// its decision can arrive after a copy of the volume has begun.
+    fn start_blocker(&self, task: &Task, store: &Store, specs: &SpecCache) -> Option<String> {
+        specs.claims(task, store).iter().filter_map(|claim| store.volume(&claim.name)).find_map(|binding| {
+            let name = &binding.name;
+            match binding.hold {
+                Some(hold) => Some(format!("volume {name} is being {}", hold.purpose.participle())),
+                None if binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding) => {
+                    Some(format!("volume {name} is on {}", store.hostname(binding.node)))
+                }
+                None => self.sync_deadline.map(|_| format!("checking that volume {name} is still on this node")),
+            }
+        })
     }
 
     /// Restores the tasks from the records that earlier generations persisted.
@@ -77,7 +123,10 @@ impl LocalTasks {
         // Withhold the spec until all referenced records have arrived, so that the task waits.
         let spec = spec.filter(|_| references != Some(None));
         let (files, networks) = references.flatten().unwrap_or_default();
-        self.worker.assign(Assignment { task, service_name, spec, auth, ingress, files, networks, stored_status }, now);
+        let start_blocked = self.start_blocker(&task, store, specs);
+        let assignment =
+            Assignment { task, service_name, spec, auth, ingress, files, networks, start_blocked, stored_status };
+        self.worker.assign(assignment, now);
     }
 
     /// Updates the tasks of a revision after its record was written or deleted.

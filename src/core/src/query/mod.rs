@@ -3,20 +3,22 @@
 pub mod view;
 
 use crate::cluster::references::Resolver;
-use crate::cluster::{ClusterState, StoreExt};
+use crate::cluster::{ClusterState, StoreExt, describe};
 use crate::cluster_events::{self, ChangeTracker};
 use crate::outbox::Outbox;
 use crate::routing::Routes;
 use peer_model::engine::OpId;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{INGRESS_NETWORK, NetworkSupport, NodeBlocks, OverlayAttachment};
-use peer_model::node::Liveness;
+use peer_model::node::{EngineState, Liveness};
 use peer_model::object::{Object, ObjectKind};
+use peer_model::rebalance::Moves;
 use peer_model::record::{Key, Record, RevisionId, Term, Value};
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{self, Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{Now, WallTime};
+use peer_model::volume::{VolumeBinding, waiting_reason};
 use peer_model::wire::message::MemberEntry;
 use peer_network::NetworkTable;
 use peer_network::allocator::SubnetPlan;
@@ -26,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use view::{
     ClusterView, HealthView, MemberHealth, NetworkStatusView, NetworkView, NodeView, ObjectView, PendingNote,
-    RevisionView, ServiceView, StartTime, TaskView,
+    RebalanceError, RevisionView, ServiceView, StartTime, TaskView, VolumeView,
 };
 
 /// A read-only view of the cluster as this node sees it, returned by [`crate::Core::query`].
@@ -85,8 +87,12 @@ impl<'a> Query<'a> {
         let live = task.desired.is_live();
         counts.running += u32::from(live && self.is_task_running(task));
         counts.desired += u32::from(live);
-        if live && task.node.is_none() && counts.unscheduled_reason.is_empty() {
-            counts.unscheduled_reason.clone_from(&task.message);
+        if live && counts.unscheduled_reason.is_empty() {
+            counts.unscheduled_reason = if task.node.is_none() {
+                task.message.clone()
+            } else {
+                self.data_wait_reason(task).unwrap_or_default()
+            };
         }
         counts.unfinished += u32::from(live && !status.is_some_and(|s| s.has_ended() && s.will_not_restart));
         if task.desired < DesiredState::Remove && status.is_some_and(|s| s.phase == TaskPhase::Complete) {
@@ -104,9 +110,67 @@ impl<'a> Query<'a> {
     /// Returns why a task's status may be stale. The status of a finished task is final, so it is
     /// never stale.
     fn stale_reason(&self, task: &Task) -> Option<String> {
+        if let Some(reason) = self.data_wait_reason(task) {
+            return Some(reason);
+        }
         let node = task.node.filter(|node| !self.cluster.members.is_present(*node))?;
         let has_ended = self.cluster.store.status_of(task).is_some_and(TaskStatus::has_ended);
         (!has_ended).then(|| format!("node {} is down", self.cluster.store.hostname(node)))
+    }
+
+    /// Returns why a task is not replaced although its node cannot run it.
+    fn data_wait_reason(&self, task: &Task) -> Option<String> {
+        let store = &self.cluster.store;
+        let claims = self.cluster.specs.claims(task, store);
+        let binding = claims.iter().find_map(|claim| store.volume(&claim.name))?;
+        let is_waiting =
+            task.node == Some(binding.node) && task.desired.is_live() && !task.is_finished(store.status_of(task));
+        let problem = self.unavailability(binding.node).filter(|_| is_waiting)?;
+        Some(waiting_reason(&binding.name, &store.hostname(binding.node), problem, false))
+    }
+
+    fn unavailability(&self, node: NodeId) -> Option<&'static str> {
+        if !self.cluster.members.is_present(node) || self.cluster.members.is_removed(node) {
+            return Some("node down");
+        }
+        let engine = &self.cluster.store.description(node)?.engine;
+        matches!(engine, EngineState::Unreachable(_)).then_some("engine unreachable")
+    }
+
+    /// Returns all bound volumes, sorted by name.
+    pub fn volumes(&self) -> Vec<VolumeView> {
+        let (store, specs) = (&self.cluster.store, &self.cluster.specs);
+        let view = |binding: &VolumeBinding| VolumeView {
+            binding: binding.clone(),
+            index: store.index(&Key::Volume(binding.name.clone())).unwrap_or_default(),
+            hostname: store.hostname(binding.node),
+            is_available: self.unavailability(binding.node).is_none(),
+            services: BTreeSet::new(),
+            tasks: Vec::new(),
+        };
+        let mut views: BTreeMap<&str, VolumeView> = store.volumes().map(|b| (b.name.as_str(), view(b))).collect();
+        for task in store.tasks().filter(|task| !task.is_finished(store.status_of(task))) {
+            for claim in specs.claims(task, store) {
+                let Some(view) = views.get_mut(claim.name.as_str()) else { continue };
+                view.tasks.extend(task.node.filter(|node| *node == view.binding.node).map(|_| task.id));
+                view.services.extend(store.service(task.service).map(|service| service.name.clone()));
+            }
+        }
+        for service in store.services() {
+            let Some(spec) = specs.get(store.effective_revision(service)) else { continue };
+            for claim in spec.volume_claims(spec, service.id, Slot::Replica(1)) {
+                if let Some(view) = views.get_mut(claim.name.as_str()) {
+                    view.services.insert(service.name.clone());
+                }
+            }
+        }
+        views.into_values().collect()
+    }
+
+    /// Returns the moves that would even out each of `services`, if they are rebalanced in this
+    /// order. For a service that is being rebalanced, returns the remaining moves.
+    pub fn rebalance_plan(&self, services: &[ServiceId]) -> Vec<Result<Moves, RebalanceError>> {
+        crate::planning::rebalance_plan(services, self.cluster)
     }
 
     /// Builds a service's view. Returns `None` until the revision's record has arrived.
@@ -144,6 +208,7 @@ impl<'a> Query<'a> {
             pending,
             port_conflicts: self.routes.port_conflicts_of(service.id, &self.cluster.store),
             virtual_ips: self.cluster.store.virtual_ips(service.id).map(|v| v.addresses.clone()).unwrap_or_default(),
+            remaining_moves: self.cluster.store.moves(service.id).map_or(0, Moves::len),
             service: service.clone(),
         })
     }
@@ -177,21 +242,14 @@ impl<'a> Query<'a> {
             return Vec::new();
         }
         let describe = |record: &Record| match (&record.key, &record.value) {
-            (Key::Cluster, _) => Some("the join token".to_owned()),
-            (Key::MetricsSalt, _) => Some("the metrics token".to_owned()),
-            (Key::TaskHistoryLimit, _) => Some("the task history limit".to_owned()),
-            (Key::NetworkSettings, _) => Some("the network settings".to_owned()),
+            (Key::Service(_), Some(_)) => None,
+            (key, _) if !key.is_ordered() || record.is_automatic() => None,
             (Key::NodeSpec(node), _) => {
                 Some(format!("availability and labels of {}", self.cluster.store.hostname(*node)))
             }
-            (Key::Service(id), None) => {
-                // Take the name from a revision, because revisions are kept after the removal.
-                let last = self.cluster.store.revisions(*id).last().and_then(|r| self.cluster.specs.get(r.id));
-                Some(format!("removal of service {}", last.map_or_else(|| id.to_string(), |spec| spec.name.clone())))
-            }
-            (Key::Object(kind, _), Some(Value::Object(object))) => Some(format!("{} {}", kind.as_str(), object.name)),
-            (Key::Object(kind, id), None) => Some(format!("removal of {} {id}", kind.as_str())),
-            _ => None,
+            (Key::Volume(name), None) => Some(format!("release of volume {name}")),
+            (_, None) => Some(format!("removal of {}", describe(record, &self.cluster.store))),
+            (_, Some(_)) => Some(describe(record, &self.cluster.store)),
         };
         let pending = |record: &Record| Some((describe(record)?, self.pending_note(record)?));
         self.cluster.store.records().filter_map(pending).collect()
@@ -466,6 +524,7 @@ impl<'a> Query<'a> {
             leader_since: leader.and_then(|(_, term)| self.leader_since(term)),
             has_quorum: self.cluster.has_quorum(),
             task_history: self.cluster.store.task_history(),
+            rebalance_policy: self.cluster.store.rebalance_policy(),
             records: self.cluster.store.len(),
             disk_error: self.outbox.disk_error().map(str::to_owned),
             conflicts: self.cluster.conflicts.messages(self.now.mono),

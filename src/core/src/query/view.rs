@@ -5,14 +5,17 @@ use peer_model::ids::{ClusterId, NodeId, ObjectId, TaskId};
 use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
 use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::object::Object;
+use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::{Hlc, RevisionId, Term};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
+use peer_model::volume::VolumeBinding;
+pub use peer_orchestrator::RebalanceError;
 use peer_routing::Port;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A service with its spec and task counts.
@@ -47,6 +50,8 @@ pub struct ServiceView {
     pub port_conflicts: BTreeMap<Port, String>,
     /// The virtual IP on each of the service's networks, including the ingress network.
     pub virtual_ips: Addresses,
+    /// The number of tasks that a rebalancing has yet to move.
+    pub remaining_moves: usize,
 }
 
 impl ServiceView {
@@ -139,6 +144,24 @@ pub struct ObjectView {
     pub index: Hlc,
 }
 
+/// A bound volume and its users.
+#[derive(Debug, Clone)]
+pub struct VolumeView {
+    /// The binding's record.
+    pub binding: VolumeBinding,
+    /// The binding's `Version.Index`.
+    pub index: Hlc,
+    /// The hostname of the node that has the data.
+    pub hostname: String,
+    /// True if that node is a member that is not down, and its engine is reachable.
+    pub is_available: bool,
+    /// The names of the services whose tasks claim the volume, or would claim it if scaled up.
+    pub services: BTreeSet<String>,
+    /// The assigned tasks that claim the volume and have not finished. A copy may begin once the
+    /// volume's own node has the hold and lists no such task.
+    pub tasks: Vec<TaskId>,
+}
+
 /// A cluster network with its addresses.
 #[derive(Debug, Clone)]
 pub struct NetworkView {
@@ -218,6 +241,8 @@ pub struct ClusterView {
     pub has_quorum: bool,
     /// How many finished tasks each slot keeps.
     pub task_history: usize,
+    /// When the leader rebalances services by itself.
+    pub rebalance_policy: RebalancePolicy,
     /// The number of records in the local store.
     pub records: usize,
     /// The error message while disk writes are failing.

@@ -8,6 +8,7 @@ mod networks;
 mod nodes;
 mod objects;
 mod pending;
+mod placement;
 mod ports;
 mod proposal;
 mod quorum_probe;
@@ -88,6 +89,9 @@ pub fn validate(
         Request::RotateMetricsToken { salt } => nodes::rotate_metrics_token(salt, cluster),
         Request::SetTaskHistoryLimit { tasks } => nodes::set_task_history_limit(tasks, cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
+        Request::UpdateVolume { name, version, change } => placement::update_volume(name, version, change, cluster)?,
+        Request::Rebalance { id } => placement::rebalance(id, cluster)?,
+        Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
         Request::Recover => nodes::recover(cluster)?,
         Request::Stop => ValidatedWrite::action(cluster.me(), Key::NodeDescription(cluster.me()), Action::Stop),
     };

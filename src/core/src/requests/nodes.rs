@@ -82,7 +82,8 @@ pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), Req
     Err(RequestError::QuorumAtRisk { alive: remaining.len(), voters })
 }
 
-fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
+/// Checks that the node is a member of the cluster.
+pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
     let known = cluster.store.nodes().contains(&id) && !cluster.members.is_removed(id);
     if known { Ok(()) } else { Err(RequestError::not_found(ResourceKind::Node, id)) }
 }

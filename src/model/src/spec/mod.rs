@@ -16,6 +16,7 @@ mod placement;
 mod port_options;
 mod references;
 mod security;
+mod storage;
 pub mod template;
 pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect};
 pub use defaults::{
@@ -29,6 +30,7 @@ pub use placement::{PlacementError, is_in_network};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use references::{HOST_NETWORK, target_path};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
+pub use storage::{DISPOSABLE_LABEL, STATELESS_LABEL, VolumeClaim};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};

@@ -12,6 +12,7 @@ use super::docker_socket::keeps_engine_socket;
 use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
 use super::references::parse_network_refs;
+use super::storage::check_storage;
 use super::{
     DEFAULT_REPLICAS, EndpointMode, FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol,
     PublishMode, PublishedPort, Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
@@ -84,6 +85,7 @@ fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<S
     spec.task.container.hardware = HardwareAccess::from_labels(&spec.labels)?;
     spec.task.container.keeps_engine_socket = keeps_engine_socket(&spec)?;
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
+    check_storage(&spec, warnings)?;
     if spec.task.container.host_network {
         check_host_network_ports(&root.field("EndpointSpec")?, &spec.ports)?;
     }

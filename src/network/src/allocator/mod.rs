@@ -386,6 +386,6 @@ impl Plan<'_> {
 }
 
 /// Orders the tasks that claim one address. The first keeps it.
-fn precedence(task: &Task) -> (bool, WallTime, TaskId) {
-    (!task.desired.is_live(), task.created, task.id)
+fn precedence(task: &Task) -> (bool, bool, WallTime, TaskId) {
+    (!task.desired.is_live(), task.is_provisional, task.created, task.id)
 }

@@ -447,6 +447,7 @@ fn removed_node_keeps_only_ended_tasks_in_history() {
                 Change::RemoveTask(task) => drop(harness.tasks.remove(&task)),
                 Change::PutRollout(rollout) => harness.rollout = Some(rollout),
                 Change::RemoveRollout(_) => harness.rollout = None,
+                other => panic!("unexpected change: {other:?}"),
             }
         }
         harness.step_workers();

@@ -75,6 +75,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
             updated: WallTime(EPOCH_MS),
             replaces: None,
             in_rollout: false,
+            is_provisional: false,
             message: String::new(),
             addresses: Default::default(),
         },
@@ -84,6 +85,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         auth: None,
         files: Vec::new(),
         networks: Vec::new(),
+        start_blocked: None,
         stored_status: None,
     }
 }

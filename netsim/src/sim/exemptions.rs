@@ -1,0 +1,65 @@
+//! Exemptions: the known limitations that a run would otherwise report as violations.
+//!
+//! Each use of an exemption is counted, and a sweep prints the counts. A plan can switch one
+//! exemption off. `netsim/seeds/limitations` has one such plan for each, which is expected to fail.
+
+use serde::{Deserialize, Serialize};
+
+macro_rules! exemptions {
+    ($($(#[$doc:meta])* $exemption:ident = $name:literal),* $(,)?) => {
+        /// A situation that the simulator avoids, repairs or does not report.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+        pub enum Exemption {
+            $($(#[$doc])* #[serde(rename = $name)] #[value(name = $name)] $exemption,)*
+        }
+
+        impl Exemption {
+            /// All exemptions, in declaration order.
+            pub const ALL: &[Exemption] = &[$(Exemption::$exemption),*];
+
+            /// Returns the name used on the command line, in plan files and in the documentation.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Exemption::$exemption => $name),*
+                }
+            }
+        }
+    };
+}
+
+exemptions! {
+    /// A machine is not destroyed if the quorum needs it.
+    QuorumLoss = "quorum-loss",
+    /// Operators do not remove a node during another voter's failure or a change of the voter set.
+    RemovalDuringFailure = "removal-during-failure",
+    /// A disk is not restored if too few voters remain for the node to recover its promises.
+    RestoreWithoutVoters = "restore-without-voters",
+    /// A restored node does not start while it is cut off from the nodes with later state.
+    RestoredNodeIsolated = "restored-node-isolated",
+    /// Only one node at a time has a clock that is wrong by days.
+    SeveralWrongClocks = "several-wrong-clocks",
+    /// Operators replace a machine whose clock was days ahead.
+    ClockWasAhead = "clock-was-ahead",
+    /// After a disk rollback, operators remove the ids of destroyed machines.
+    LostMachinesAfterRestore = "lost-machines-after-restore",
+    /// Operators power off a removed node that has no member left to contact.
+    StrandedNode = "stranded-node",
+    /// Operators create a network again that was removed while a service started to use it.
+    RemovedNetworkInUse = "removed-network-in-use",
+    /// A fault and a planned stop together may exceed the disruption budget.
+    BudgetDuringFault = "budget-during-fault",
+    /// A cancelled replacement may start serving before its node stops it.
+    CancelledReplacement = "cancelled-replacement",
+    /// A node whose agent or engine is down cannot stop an at-most-once task.
+    FencingWithoutAgent = "fencing-without-agent",
+    /// The decisions of two leaders may overcommit a node.
+    OvercommittedNode = "overcommitted-node",
+    /// A node with a restored disk may report an earlier status of a task again.
+    StatusAfterRestore = "status-after-restore",
+    /// An acknowledged write may be lost if the disks that have it are restored from snapshots.
+    WriteOnRestoredDisks = "write-on-restored-disks",
+    /// A write may be lost if a sole voter acknowledged it while its clock was days ahead.
+    SoleVoterClockAhead = "sole-voter-clock-ahead",
+    /// A node with a restored disk that reaches no other node may start a task on a moved volume.
+    VolumeAfterRestore = "volume-after-restore",
+}

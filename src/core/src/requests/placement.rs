@@ -1,0 +1,64 @@
+//! Validation of the requests that change where tasks run: volume bindings and rebalancing.
+
+use super::nodes::check_node_exists;
+use super::write::ValidatedWrite;
+use crate::cluster::{ClusterState, StoreExt};
+use crate::io::{RequestError, ResourceKind, VolumeChange};
+use peer_model::ids::ServiceId;
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::rebalance::{Rebalance, RebalancePolicy};
+use peer_model::record::{Hlc, Key, Value};
+use peer_model::volume::{VolumeBinding, VolumeHold, is_valid_volume_name};
+
+/// Validates a change of a volume's binding.
+pub fn update_volume(
+    name: String,
+    version: Option<Hlc>,
+    change: VolumeChange,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    if !is_valid_volume_name(&name) {
+        return Err(RequestError::InvalidVolumeName);
+    }
+    let (store, key) = (&cluster.store, Key::Volume(name.clone()));
+    let old = store.volume(&name);
+    if old.is_none() && !matches!(change, VolumeChange::Bind(_)) {
+        return Err(RequestError::not_found(ResourceKind::Volume, name));
+    }
+    let ignores_hold = is_injected(Bug::MovesStaleVolumeCopy) && matches!(change, VolumeChange::Bind(_));
+    if version != store.index(&key) && !ignores_hold {
+        return Err(RequestError::OutOfSequence);
+    }
+    let location = match (change, old.map(|old| (old.node, old.hold))) {
+        (VolumeChange::Hold(_) | VolumeChange::Release, Some((_, Some(VolumeHold { node, purpose, .. })))) => {
+            return Err(RequestError::VolumeHeld { name, purpose, hostname: store.hostname(node) });
+        }
+        (VolumeChange::Bind(_), Some((_, None))) if !ignores_hold => return Err(RequestError::OutOfSequence),
+        (VolumeChange::Bind(node), _) => check_node_exists(node, cluster).map(|()| Some((node, None)))?,
+        (VolumeChange::Hold(purpose), Some((node, None))) => {
+            let boot_id = store.description(cluster.me()).map_or(0, |description| description.boot_id);
+            Some((node, Some(VolumeHold { node: cluster.me(), boot_id, purpose })))
+        }
+        (VolumeChange::Resume, Some((node, _))) => Some((node, None)),
+        (VolumeChange::Release, _) | (_, None) => None,
+    };
+    let binding = location.map(|(node, hold)| VolumeBinding { name: name.clone(), node, hold, is_automatic: false });
+    Ok(ValidatedWrite::new(name, key.clone(), vec![(key, binding.map(Value::Volume))]))
+}
+
+/// Plans the rebalancing of a service. Writes nothing if no further task must move.
+pub fn rebalance(id: ServiceId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    let service = cluster.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
+    let moves = crate::planning::rebalance_plan(&[id], cluster).into_iter().next().unwrap_or(Ok(Default::default()));
+    let moves = moves.map_err(|reason| RequestError::CannotRebalance { service: service.name.clone(), reason })?;
+    let key = Key::Rebalance(id);
+    let is_new = !moves.is_empty() && cluster.store.moves(id).is_none_or(|old| old.is_empty());
+    let value = Value::Rebalance(Rebalance { service: id, moves, is_automatic: false });
+    Ok(ValidatedWrite::new(id, key.clone(), is_new.then_some((key, Some(value))).into_iter().collect()))
+}
+
+/// Returns the write of a new rebalancing policy.
+pub fn set_rebalance_policy(policy: RebalancePolicy, cluster: &ClusterState) -> ValidatedWrite {
+    let change = (Key::RebalancePolicy, Some(Value::RebalancePolicy(policy)));
+    ValidatedWrite::new(cluster.id, Key::RebalancePolicy, vec![change])
+}

@@ -1,0 +1,84 @@
+//! Bindings of node-local volumes to the nodes that have their data.
+//!
+//! A binding is ordered like an operator's write, so its versions form a single chain. This makes a
+//! move safe: the write that names the new node is based on the hold under which the data was
+//! copied, and it fails if the hold has ended in the meantime.
+//!
+//! [`crate::spec::ServiceSpec::volume_claims`] selects the volumes that get a binding.
+
+use crate::ids::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// Maximum length of a volume's name in bytes. The name of a local volume is a directory name.
+pub const MAX_VOLUME_NAME_BYTES: usize = 255;
+
+/// The message of a task that is stopped because its volume is held, released or on another node.
+pub const VOLUME_STOP_REASON: &str = "stopped because its volume is copied or released";
+
+/// The node that has the data of a volume. Tasks that claim the volume run only on that node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeBinding {
+    /// The volume's name, after template expansion.
+    pub name: String,
+    /// The node that has the data.
+    pub node: NodeId,
+    /// Set while the data is being copied. The volume's tasks are stopped during that time.
+    pub hold: Option<VolumeHold>,
+    /// True if the leader wrote this version without an operator's request.
+    pub is_automatic: bool,
+}
+
+/// Keeps a volume's tasks stopped while one run of an agent coordinates a copy. The leader ends the
+/// hold if that agent stops or becomes unreachable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeHold {
+    /// The coordinating node.
+    pub node: NodeId,
+    /// The [`crate::node::NodeDescription::boot_id`] of the coordinating agent.
+    pub boot_id: u64,
+    /// The operation that needs the hold.
+    pub purpose: HoldPurpose,
+}
+
+/// The operation for which a volume is held.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HoldPurpose {
+    /// The data is copied to another node.
+    Move,
+    /// The data is written to an archive.
+    Export,
+    /// The data is read from an archive.
+    Import,
+}
+
+impl HoldPurpose {
+    /// Returns the word that completes "the volume is being ...".
+    pub fn participle(self) -> &'static str {
+        match self {
+            Self::Move => "moved",
+            Self::Export => "exported",
+            Self::Import => "imported",
+        }
+    }
+}
+
+/// Returns true if Docker accepts `name` as the name of a local volume.
+pub fn is_valid_volume_name(name: &str) -> bool {
+    name.len() <= MAX_VOLUME_NAME_BYTES
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+}
+
+/// Explains why a task waits for the node `hostname`, and names the commands that resolve this.
+/// `problem` is the scheduler's description, such as "node down". `can_move` is true if the node's
+/// data can be read.
+pub fn waiting_reason(volume: &str, hostname: &str, problem: &str, can_move: bool) -> String {
+    let advice = if can_move {
+        format!("run `peer volume move {volume} NODE` to move the data")
+    } else {
+        "wait for the node".to_owned()
+    };
+    format!(
+        "volume {volume} is on {hostname} ({problem}): {advice}, or run `peer volume release {volume}` to start with an empty volume"
+    )
+}

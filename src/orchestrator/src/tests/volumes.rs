@@ -1,0 +1,142 @@
+//! Tests of tasks with bound volumes and other local data.
+
+use super::*;
+use peer_model::limits::RESTART_GRACE;
+use peer_model::node::EngineState;
+use peer_model::volume::{HoldPurpose, VolumeHold};
+
+/// Returns a running single-replica service with the volume `data`, and its node.
+fn database() -> (Harness, NodeId) {
+    let mut harness = Harness::with_spec(3, spec_with(1, with_volume("data", "1"), json!({})));
+    harness.run_ticks(20);
+    let node = harness.serving()[0].node.unwrap();
+    assert_eq!(harness.placement.volumes["data"].0.node, node);
+    (harness, node)
+}
+
+fn waiting_message(harness: &Harness) -> &str {
+    &harness.tasks.values().find(|task| task.node.is_none() && task.desired.is_live()).unwrap().message
+}
+
+/// Makes the scheduler prefer every other node, by giving them more capacity.
+fn make_unattractive(harness: &mut Harness, node: NodeId) {
+    harness.nodes.values_mut().for_each(|info| info.description.memory_bytes = 1 << 40);
+    harness.node(node).description.memory_bytes = 1 << 30;
+}
+
+fn reserving() -> serde_json::Value {
+    json!({"Resources": {"Reservations": {"MemoryBytes": 1 << 29}}})
+}
+
+#[test]
+fn task_starts_only_after_binding_is_committed() {
+    let mut harness = Harness::with_spec(3, spec_with(1, with_volume("data", "1"), json!({})));
+    harness.reconcile_and_apply();
+    assert_eq!(harness.tasks.values().map(|task| task.desired).collect::<Vec<_>>(), [DesiredState::Ready]);
+    assert_eq!(harness.plan().awaited_volumes, BTreeSet::from(["data".to_owned()]));
+}
+
+#[test]
+fn update_and_recreation_keep_node_of_volume() {
+    let (mut harness, node) = database();
+    make_unattractive(&mut harness, node);
+    let revision = harness.deploy_spec(spec_with(1, with_volume("data", "2"), reserving()));
+    harness.run_until("the update", |h| h.serving_count(revision) == 1);
+    assert_eq!(harness.serving()[0].node, Some(node));
+    harness.tasks.clear();
+    harness.change_leader();
+    harness.run_until("a new task", |h| h.serving_count(revision) == 1);
+    assert_eq!(harness.serving()[0].node, Some(node));
+}
+
+#[test]
+fn task_on_lost_node_waits_until_volume_is_released() {
+    let (mut harness, node) = database();
+    harness.node(node).liveness = Liveness::Down;
+    harness.run_for(RESTART_GRACE * 2);
+    assert_eq!(
+        harness.tasks.values().map(|task| (task.node, task.desired)).collect::<Vec<_>>(),
+        [(Some(node), DesiredState::Running)]
+    );
+    harness.placement.volumes.clear();
+    harness.run_until("a task elsewhere", |h| h.serving().len() == 1);
+    assert_eq!(harness.serving()[0].node, Some(harness.placement.volumes["data"].0.node));
+}
+
+#[test]
+fn drain_keeps_task_serving_and_names_commands() {
+    let (mut harness, node) = database();
+    harness.node(node).spec.availability = Availability::Drain;
+    harness.run_ticks(50);
+    assert_eq!(harness.serving()[0].node, Some(node));
+    let message = waiting_message(&harness);
+    assert!(
+        message.contains("`peer volume move data NODE`") && message.contains("`peer volume release data`"),
+        "{message}"
+    );
+}
+
+#[test]
+fn hold_stops_task_until_its_coordinator_restarts() {
+    let (mut harness, node) = database();
+    let hold =
+        VolumeHold { node: id(1), boot_id: harness.nodes[&id(1)].description.boot_id, purpose: HoldPurpose::Move };
+    harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
+    // The harness forbids stopping a serving task without a successor, which a hold must do.
+    harness.status.values_mut().for_each(|status| status.phase = TaskPhase::Starting);
+    harness.run_ticks(50);
+    assert_eq!((harness.serving().len(), waiting_message(&harness)), (0, "volume data is being moved"));
+    harness.node(id(1)).description.boot_id += 1;
+    harness.run_until("the task resumes", |h| h.serving().len() == 1);
+    assert_eq!(harness.serving()[0].node, Some(node));
+}
+
+#[test]
+fn slots_with_own_volumes_are_spread_and_scaled_down_from_highest() {
+    let spec = |replicas| spec_with(replicas, with_volume("data-{{.Task.Slot}}", "1"), json!({}));
+    let mut harness = Harness::with_spec(3, spec(3));
+    harness.run_ticks(20);
+    assert_eq!((harness.distribution(), harness.placement.volumes.len()), (vec![1, 1, 1], 3));
+    let first = harness.placement.volumes["data-1"].0.node;
+    harness.node(first).liveness = Liveness::Down;
+    harness.deploy_spec(spec(2));
+    harness.run_ticks(20);
+    let slots: Vec<Slot> = harness.tasks.values().filter(|task| task.desired.is_live()).map(|task| task.slot).collect();
+    assert_eq!(slots, [Slot::Replica(1), Slot::Replica(2)]);
+}
+
+#[test]
+fn replicas_with_shared_volume_name_prefer_their_nodes() {
+    let mut harness = Harness::with_spec(4, spec_with(2, with_volume("cache", "1"), json!({})));
+    harness.run_ticks(20);
+    let (before, node) = (harness.distribution(), harness.serving()[0].node.unwrap());
+    make_unattractive(&mut harness, node);
+    let revision = harness.deploy_spec(spec_with(2, with_volume("cache", "2"), reserving()));
+    harness.run_until("the update", |h| h.serving_count(revision) == 2);
+    assert_eq!((harness.distribution(), harness.placement.volumes.len()), (before, 0));
+}
+
+#[test]
+fn task_with_local_data_outlasts_short_engine_restart() {
+    let mut harness = Harness::with_spec(4, spec_with(2, with_volume("cache", "1"), json!({})));
+    harness.run_ticks(20);
+    let task = harness.serving()[0].clone();
+    harness.node(task.node.unwrap()).description.engine = EngineState::Unreachable("refused".into());
+    harness.run_for(RESTART_GRACE - TICK * 2);
+    assert_eq!(harness.tasks[&task.id].desired, DesiredState::Running);
+    harness.status.get_mut(&task.id).unwrap().phase = TaskPhase::Failed;
+    harness.run_ticks(4);
+    assert_eq!(harness.tasks[&task.id].desired, DesiredState::Shutdown);
+}
+
+#[test]
+fn job_runs_on_node_of_its_volume() {
+    let text = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": with_volume("data", "1")}, "Mode": {"ReplicatedJob": {}}});
+    for node in [id(1), id(2)] {
+        let mut harness = Harness::with_spec(3, parse(&text.to_string()).unwrap());
+        let binding = VolumeBinding { name: "data".into(), node, hold: None, is_automatic: true };
+        harness.placement.volumes.insert("data".into(), (binding, false));
+        harness.run_ticks(20);
+        assert_eq!(harness.serving()[0].node, Some(node));
+    }
+}
