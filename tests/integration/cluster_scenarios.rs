@@ -3,6 +3,7 @@
 //! The agents use QUIC on loopback, real files, the routing mesh and the API. Only the engine is
 //! fake. Scenarios that need killed processes or a real Docker Engine run in the `netsim` lab.
 
+use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::cluster::{describe, start_cluster, wait_for_core};
 use crate::support::http::{self, Connection};
 use crate::support::{free_port, wait_until};
@@ -416,6 +417,65 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
     for (node, before) in tasks_before.iter().enumerate() {
         assert!(cluster.tasks_on(0, node).await.is_superset(before), "node {node} should keep its tasks");
     }
+    cluster.demo.shutdown().await;
+}
+
+/// Returns a cluster whose first node runs all replicas. All nodes are active.
+async fn cluster_with_replicas_on_first_node(nodes: usize, replicas: u32) -> TestCluster {
+    let cluster = TestCluster::start(nodes).await;
+    for node in 1..nodes {
+        cluster.set_availability(0, node, Availability::Pause).await;
+    }
+    cluster.create("demo/greeter:1", replicas).await;
+    cluster.wait_until_serving(nodes - 1, "demo/greeter:1", replicas as usize).await;
+    for node in 1..nodes {
+        cluster.set_availability(nodes - 1, node, Availability::Active).await;
+    }
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survivor_of_two_nodes_serves_until_leader_returns() {
+    let mut cluster = cluster_with_replicas_on_first_node(2, 2).await;
+    assert_eq!(cluster.leader().await, 0);
+    cluster.demo.kill(0).await;
+    let mut ps = crate::support::cli::peer(cluster.demo.dir());
+    ps.socket(&cluster.demo.socket(1)).words("service ps greeters");
+    let is_provisional = |line: &str| line.matches("Running").count() == 2 && line.contains("(provisional)");
+    wait_for_output(&mut ps, |table| table.lines().any(is_provisional)).await;
+    let survivor = cluster.demo.configs[1].publish_on;
+    assert_eq!(get(survivor, cluster.port).await.unwrap(), "greeter 1");
+
+    let load = cluster.start_load(&[1]);
+    cluster.demo.restart(0).await.unwrap();
+    let is_settled =
+        |core: &Core| core.query().tasks().iter().all(|t| !t.task.is_provisional || !t.task.desired.is_live());
+    cluster.wait_until(1, "the leader has adopted or stopped the replica", is_settled).await;
+    cluster.wait_until_serving(1, "demo/greeter:1", 2).await;
+    assert_eq!(load.finish().await.into_keys().collect::<Vec<_>>(), ["greeter 1"]);
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rebalance_command_evens_out_tasks_without_failed_request() {
+    let cluster = cluster_with_replicas_on_first_node(3, 4).await;
+    let peer = async |args: &str| {
+        crate::support::cli::peer(cluster.demo.dir()).socket(&cluster.demo.socket(2)).words(args).run().await
+    };
+    let planned = peer("service rebalance --dry-run --all").await.expect_success();
+    assert_eq!((planned.lines().count(), cluster.tasks_on(2, 0).await.len()), (3, 4), "{planned}");
+
+    let load = cluster.start_load(&[1]);
+    assert!(peer("service rebalance greeters").await.expect_success().starts_with(&planned));
+    assert_eq!(load.finish().await.into_keys().collect::<Vec<_>>(), ["greeter 1"]);
+    for (node, expected) in [2, 1, 1].into_iter().enumerate() {
+        assert_eq!(cluster.tasks_on(2, node).await.len(), expected);
+    }
+    assert_eq!(peer("service rebalance greeters").await.stderr, "greeters is already balanced\n");
+    peer("service rebalance missing").await.expect_error("missing");
+
+    assert_eq!(peer("cluster settings").await.expect_success(), "Rebalance:  spread\n");
+    assert_eq!(peer("cluster settings --rebalance even").await.expect_success(), "Rebalance:  even\n");
     cluster.demo.shutdown().await;
 }
 

@@ -224,11 +224,9 @@ fn build_request(cluster: &Cluster, node: usize, op: &Op) -> Option<(Request, Ke
             (Request::SetNetworkSettings(settings), Key::NetworkSettings)
         }
         Op::Rebalance { service } => {
-            // A request that moves nothing writes nothing, so there is no write to check.
-            let (id, store) = (id(service), core.inspect().store());
-            let is_idle = store.rebalances().all(|rebalance| rebalance.service != id || rebalance.moves.is_empty());
-            core.query().rebalance_plan(&[id]).pop()?.ok().filter(|moves| is_idle && !moves.is_empty())?;
-            (Request::Rebalance { id }, Key::Rebalance(id))
+            let id = id(service);
+            let moves = core.query().rebalance_plan(&[id]).pop()?.ok().filter(|moves| !moves.is_empty())?;
+            (Request::Rebalance { id, moves }, Key::Rebalance(id))
         }
         Op::RebalancePolicy { to } => (Request::SetRebalancePolicy(to.parse().ok()?), Key::RebalancePolicy),
         Op::Join | Op::RunContainer { .. } | Op::RemoveContainer { .. } => return None,

@@ -48,6 +48,9 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// One message for each published port that routes to another service.
     #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub peer_port_conflicts: Vec<String>,
+    /// The number of tasks that a rebalancing has yet to move, while one is in progress.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_remaining_moves: Option<usize>,
     /// Fields that this type does not declare.
     #[serde(flatten)]
     pub extra: Map<String, Value>,

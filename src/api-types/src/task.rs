@@ -48,6 +48,9 @@ pub struct Task<S = TaskSpec> {
     /// Whether the restart policy allows no further attempt.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub peer_restarts_exhausted: bool,
+    /// Whether the task's node started it without a leader, and no leader has adopted it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub peer_provisional: bool,
     /// Fields that this type does not declare.
     #[serde(flatten)]
     pub extra: Map<String, Value>,

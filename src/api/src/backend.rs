@@ -8,11 +8,13 @@ use futures_util::future::BoxFuture;
 use peer_core::Core;
 use peer_core::io::{Reply, Request, RequestError};
 use peer_core::view::{
-    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RevisionView, ServiceView, TaskView,
+    ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError, RevisionView, ServiceView,
+    TaskView,
 };
 use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::network::{Ipv4Net, OverlayAttachment};
 use peer_model::object::ObjectKind;
+use peer_model::rebalance::Moves;
 use peer_network::table::Address;
 use std::net::Ipv4Addr;
 
@@ -95,12 +97,17 @@ impl Snapshot {
     }
 }
 
+/// The result of [`peer_core::Query::rebalance_plan`]: one entry for each service.
+pub type RebalancePlan = Vec<Result<Moves, RebalanceError>>;
+
 /// The agent operations that the handlers use. Every method fails once the agent has stopped.
 pub trait Backend: Send + Sync + 'static {
     /// Returns a snapshot with the lists selected by `scope`.
     fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
     /// Returns the retained revisions of a service, oldest first.
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
+    /// Plans the rebalancing of these services.
+    fn rebalance_plan(&self, services: Vec<ServiceId>) -> BoxFuture<'_, Result<RebalancePlan, RequestError>>;
     /// Returns how a standalone container joins `network`, once this node has its addresses there.
     fn standalone_attachment(
         &self,
@@ -121,6 +128,10 @@ impl Backend for AgentHandle {
 
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
         Box::pin(self.query(move |core| core.query().revisions(service)))
+    }
+
+    fn rebalance_plan(&self, services: Vec<ServiceId>) -> BoxFuture<'_, Result<RebalancePlan, RequestError>> {
+        Box::pin(self.query(move |core| core.query().rebalance_plan(&services)))
     }
 
     fn standalone_attachment(

@@ -1,7 +1,8 @@
 //! Route table of the API.
 
 use super::handlers::{
-    cert, cluster_network, events, logs, network, node, object, peer, service, standalone, swarm, system, task,
+    cert, cluster_network, events, logs, network, node, object, peer, rebalance, service, standalone, swarm, system,
+    task,
 };
 use super::request::{self, ParsedRequest};
 use super::request_id;
@@ -152,6 +153,9 @@ async fn route(api: &Api, method: &str, segments: &[&str], call: &ParsedRequest)
         ("GET", ["peer", "certs"]) => cert::list(api).await,
         ("POST", ["peer", "certs"]) => cert::issue(api, call).await,
         ("POST", ["peer", "certs", name, "revoke"]) => cert::revoke(api, name, call).await,
+        ("POST", ["peer", "rebalance"]) => rebalance::rebalance(api, call).await,
+        ("GET", ["peer", "settings"]) => rebalance::settings(api).await,
+        ("POST", ["peer", "settings"]) => rebalance::update_settings(api, call).await,
         ("POST", ["peer", "recover"]) => peer::recover(api).await,
         ("POST", ["peer", "stop"]) => peer::stop(api).await,
 

@@ -1,4 +1,4 @@
-//! Cluster-wide commands: `peer status`, `peer token`, `peer dashboard` and `peer cluster recover`.
+//! Cluster-wide commands: `peer status`, `peer token`, `peer dashboard` and `peer cluster`.
 
 use super::client::Client;
 use super::console::Console;
@@ -7,8 +7,8 @@ use super::template;
 use super::units;
 use clap::{Args, Subcommand};
 use peer_api_types::{
-    ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts, NodeSummary, RotateTokenResponse,
-    TokenResponse, UpdateResponse,
+    ClusterSettings, ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts, NodeSummary,
+    RotateTokenResponse, TokenResponse, UpdateResponse,
 };
 
 const TOKEN_EXAMPLES: &str = "\
@@ -66,10 +66,12 @@ pub struct DashboardArgs {}
 pub enum ClusterCommand {
     /// Form a new voter set from the live nodes after a permanent loss of quorum
     ///
-    /// Without a quorum, containers keep running and crashed containers are restarted, but no new
-    /// tasks are scheduled. The cluster recovers automatically when a majority of the voters
-    /// returns. Use this command, on one of the remaining nodes, only if they will never return.
+    /// Without a quorum, containers keep running and crashed containers are restarted, but only
+    /// provisional replicas are scheduled. The cluster recovers automatically when a majority of the
+    /// voters returns. Use this command, on one of the remaining nodes, only if they will never return.
     Recover(RecoverArgs),
+    /// Show or change the settings of the cluster
+    Settings(SettingsArgs),
 }
 
 const RECOVER_EXAMPLES: &str = "\
@@ -86,10 +88,47 @@ pub struct RecoverArgs {
     yes: bool,
 }
 
+const SETTINGS_EXAMPLES: &str = "\
+Examples:
+  peer cluster settings                   show the settings
+  peer cluster settings --rebalance off   move tasks only on request";
+
+/// Arguments of `peer cluster settings`.
+#[derive(Debug, Args)]
+#[command(after_help = SETTINGS_EXAMPLES)]
+pub struct SettingsArgs {
+    /// When the cluster moves tasks of stateless services to nodes that have been ready for three
+    /// minutes: never (off), if all replicas are on one node (spread, the default), or whenever they
+    /// are uneven (even)
+    #[arg(long, value_name = "off|spread|even", value_parser = ["off", "spread", "even"], hide_possible_values = true)]
+    rebalance: Option<String>,
+    /// Format the output: json, or a Go template such as '{{.Rebalance}}'
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
+}
+
 /// Runs a `peer cluster` subcommand.
 pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         ClusterCommand::Recover(args) => recover(args, client, console).await,
+        ClusterCommand::Settings(args) => settings(args, client, console).await,
+    }
+}
+
+async fn settings(args: &SettingsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    const PATH: &str = "/peer/settings";
+    if args.rebalance.is_some() {
+        let response: UpdateResponse =
+            client.post(PATH, &ClusterSettings { rebalance: args.rebalance.clone() }).await?;
+        console.print_warnings(&response.warnings);
+    }
+    match args.format.as_deref() {
+        None | Some("") => {
+            let settings: ClusterSettings = client.get(PATH).await?;
+            console.line(&format!("Rebalance:  {}", settings.rebalance.unwrap_or_default()))
+        }
+        Some("json") => console.line(client.get_text(PATH).await?.trim()),
+        Some(format) => console.line(&template::render(format, &client.get(PATH).await?)?),
     }
 }
 

@@ -88,9 +88,10 @@ fn row(task: &Task, name: String, node: String, no_trunc: bool, now: Timestamp) 
     let image = task.spec.image();
     let image = if no_trunc { image.to_owned() } else { familiar_name(image) };
     let state = format!(
-        "{} {}",
+        "{} {}{}",
         capitalize(task.status.state.as_str()),
-        format_ago(&task.status.timestamp, now).to_lowercase()
+        format_ago(&task.status.timestamp, now).to_lowercase(),
+        if task.peer_provisional { " (provisional)" } else { "" },
     );
     let cells = vec![
         id,

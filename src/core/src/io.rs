@@ -9,7 +9,7 @@ use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NetworkSupport};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
-use peer_model::rebalance::RebalancePolicy;
+use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, RevisionId};
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::message::MemberEntry;
@@ -431,10 +431,12 @@ pub enum Request {
         /// The change.
         change: VolumeChange,
     },
-    /// Starts the moves that [`crate::Query::rebalance_plan`] returns for a service.
+    /// Starts a rebalancing. The leader drops the moves that are no longer possible.
     Rebalance {
         /// The service to rebalance.
         id: ServiceId,
+        /// The moves from [`crate::Query::rebalance_plan`].
+        moves: Moves,
     },
     /// Sets when the leader rebalances services by itself.
     SetRebalancePolicy(RebalancePolicy),

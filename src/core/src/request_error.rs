@@ -7,7 +7,6 @@ use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
 use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
 use peer_network::allocator::SubnetError;
-use peer_orchestrator::RebalanceError;
 
 const PORTS_FIELD: &str = "EndpointSpec.Ports";
 
@@ -151,14 +150,6 @@ pub enum RequestError {
         /// The hostname of the node that coordinates it.
         hostname: String,
     },
-    /// The service cannot be rebalanced now.
-    #[error("cannot rebalance service {service}: {reason}")]
-    CannotRebalance {
-        /// The name of the service.
-        service: String,
-        /// The reason.
-        reason: RebalanceError,
-    },
     /// Recovery was requested although there is a quorum.
     #[error("a majority of the voters is alive: there is nothing to recover")]
     NothingToRecover,
@@ -227,7 +218,7 @@ impl RequestError {
             Self::OutOfSequence => ErrorCode::OutOfSequence,
             Self::ReferenceNotFound { .. } => ErrorCode::ReferenceNotFound,
             Self::PortInUse { .. } => ErrorCode::PortInUse,
-            Self::NoFreePort | Self::VolumeHeld { .. } | Self::CannotRebalance { .. } => ErrorCode::Conflict,
+            Self::NoFreePort | Self::VolumeHeld { .. } => ErrorCode::Conflict,
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)

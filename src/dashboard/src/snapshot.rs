@@ -194,6 +194,7 @@ fn task(view: &TaskView) -> Value {
         "since": millis(status.map_or(view.task.created, |s| s.since)),
         "addresses": addresses(&view.task.addresses),
         "current": view.up_to_date,
+        "provisional": view.task.is_provisional,
     })
 }
 

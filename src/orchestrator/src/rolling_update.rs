@@ -127,6 +127,7 @@ impl ServiceReconciler<'_> {
         self.adopt_provisional_tasks(&by_slot);
         self.place_pending_tasks(scheduler);
         self.start_replacements(spec, &by_slot, soft_state, scheduler, new_id);
+        self.moves.retain(|id, _| self.tasks[*id].desired.is_live());
     }
 
     /// Makes a provisional task an ordinary one if it is its slot's current task.
@@ -611,6 +612,11 @@ impl ServiceReconciler<'_> {
             };
             let (id, revision) = (new_id(), self.revision_for_new_tasks());
             self.create_task(id, slot, revision, Some(current.id), desired, scheduler);
+            if cause == ReplacementCause::Rebalanced && self.tasks[id].node.is_none() {
+                self.tasks.remove(vec![id]);
+                self.moves.remove(&current.id);
+                continue;
+            }
             if !within_budget && !unbounded && self.tasks[id].node.is_none() {
                 self.tasks.remove(vec![id]); // Prepare in advance only if a node is available now.
                 continue;

@@ -44,8 +44,9 @@ pub struct HistoryChecker {
 impl HistoryChecker {
     /// Records a new record of a node.
     pub fn record_write(&mut self, record: &Record) {
-        if let [write, base, ..] = record.lineage.writes() {
-            self.bases.entry(*write).or_insert(*base);
+        // The node may have written several versions in one event, of which only the last is stored.
+        for pair in record.lineage.writes().windows(2) {
+            self.bases.entry(pair[0]).or_insert(pair[1]);
         }
     }
 

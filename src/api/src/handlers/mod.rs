@@ -9,6 +9,7 @@ pub mod network;
 pub mod node;
 pub mod object;
 pub mod peer;
+pub mod rebalance;
 pub mod service;
 pub mod standalone;
 pub mod swarm;

@@ -13,6 +13,7 @@ use peer_model::ids::NodeId;
 use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
 use peer_model::task::TaskPhase;
+use std::collections::BTreeSet;
 
 /// Node certificates are valid for 90 days, as in Swarm.
 const CERTIFICATE_VALIDITY_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
@@ -92,10 +93,16 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
         let missing: Vec<&str> =
             missing.filter_map(|node| Some(node.description.as_ref()?.hostname.as_str())).collect();
         warnings.push(format!(
-            "no majority of the voters is alive (missing: {}): running containers continue, but no new tasks are \
-                 scheduled; if the voters are permanently lost, run `peer cluster recover`",
+            "no majority of the voters is alive (missing: {}): running containers continue, but only provisional \
+                 replicas are scheduled; if the voters are permanently lost, run `peer cluster recover`",
             missing.join(", ")
         ));
+    }
+    let provisional = snapshot.tasks.iter().filter(|view| view.task.is_provisional && view.task.desired.is_live());
+    let names: BTreeSet<&str> = provisional.map(|view| view.service_name.as_str()).collect();
+    if !names.is_empty() {
+        let names = Vec::from_iter(names).join(", ");
+        warnings.push(format!("provisional replicas stand in for unreachable ones until there is a leader: {names}"));
     }
     if let Some(reason) = &snapshot.cluster.disk_error {
         warnings.push(format!("this node cannot write to its disk: {reason}"));

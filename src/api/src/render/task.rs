@@ -121,6 +121,7 @@ pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache, networks: &mut Net
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
         peer_restarts_exhausted: matches!(row.attempt, Attempt::Current)
             && row.view.status.as_ref().is_some_and(|s| s.will_not_restart),
+        peer_provisional: task.is_provisional,
         ..Task::default()
     }
 }

@@ -228,6 +228,10 @@ impl Backend for FakeAgent {
         Box::pin(ready(Ok(view.map(views::revisions).unwrap_or_default())))
     }
 
+    fn rebalance_plan(&self, _: Vec<ServiceId>) -> BoxFuture<'_, Result<crate::backend::RebalancePlan, RequestError>> {
+        Box::pin(ready(Ok(Vec::new())))
+    }
+
     fn standalone_attachment(&self, _: ObjectId) -> BoxFuture<'_, Result<Option<OverlayAttachment>, RequestError>> {
         Box::pin(ready(Ok(None)))
     }

@@ -66,7 +66,8 @@ impl WaitOptions {
         }
     }
 
-    fn has_timed_out(&self) -> bool {
+    /// Returns true if the timeout has expired.
+    pub fn has_timed_out(&self) -> bool {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 }

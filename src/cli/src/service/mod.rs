@@ -9,6 +9,7 @@ mod inspect;
 pub mod list;
 mod logs;
 mod mounts;
+mod rebalance;
 mod references;
 mod revision_summary;
 #[cfg(test)]
@@ -54,6 +55,8 @@ pub enum ServiceCommand {
     Scale(Scale),
     /// Roll back a service to an earlier revision
     Rollback(Rollback),
+    /// Even out the tasks of services over the nodes, with the fewest moves
+    Rebalance(rebalance::Rebalance),
     /// List the retained revisions of a service, newest first
     History(history::History),
     /// Fetch the logs of a service or task
@@ -141,6 +144,7 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
         ServiceCommand::Rollback(args) => {
             roll_back(&args.service, args.to.as_deref(), args.wait_args, client, console).await
         }
+        ServiceCommand::Rebalance(args) => rebalance::rebalance(&args, client, console).await,
         ServiceCommand::History(args) => history::history(&args, client, console).await,
         ServiceCommand::Logs(args) => logs::logs(&args, client, console).await,
         ServiceCommand::Rm(args) => remove(&args, client, console).await,

@@ -12,8 +12,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::limits::REBALANCE_DELAY;
 use peer_model::node::Liveness;
 use peer_model::object::FileRef;
-use peer_model::rebalance::Moves;
-use peer_orchestrator::{Orphan, RebalanceError, ReconcileInput, ServiceState};
+use peer_orchestrator::{Orphan, ReconcileInput, ServiceState};
 use peer_scheduler::NodeInfo;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,9 +71,4 @@ pub fn reconcile_input<'a>(cluster: &'a ClusterState, nodes: &'a BTreeMap<NodeId
         rebalance_policy: cluster.store.rebalance_policy(),
         rebalance_delay: REBALANCE_DELAY,
     }
-}
-
-/// Plans the rebalancing of `services` from this node's records.
-pub fn rebalance_plan(services: &[ServiceId], cluster: &ClusterState) -> Vec<Result<Moves, RebalanceError>> {
-    peer_orchestrator::plan_rebalance(&reconcile_input(cluster, &node_infos(cluster)), services)
 }

@@ -6,6 +6,7 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt, describe};
 use crate::cluster_events::{self, ChangeTracker};
 use crate::outbox::Outbox;
+use crate::planning::{node_infos, reconcile_input};
 use crate::routing::Routes;
 use peer_model::engine::OpId;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
@@ -170,7 +171,7 @@ impl<'a> Query<'a> {
     /// Returns the moves that would even out each of `services`, if they are rebalanced in this
     /// order. For a service that is being rebalanced, returns the remaining moves.
     pub fn rebalance_plan(&self, services: &[ServiceId]) -> Vec<Result<Moves, RebalanceError>> {
-        crate::planning::rebalance_plan(services, self.cluster)
+        peer_orchestrator::plan_rebalance(&reconcile_input(self.cluster, &node_infos(self.cluster)), services)
     }
 
     /// Builds a service's view. Returns `None` until the revision's record has arrived.

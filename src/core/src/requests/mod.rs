@@ -90,7 +90,7 @@ pub fn validate(
         Request::SetTaskHistoryLimit { tasks } => nodes::set_task_history_limit(tasks, cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
         Request::UpdateVolume { name, version, change } => placement::update_volume(name, version, change, cluster)?,
-        Request::Rebalance { id } => placement::rebalance(id, cluster)?,
+        Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,
         Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
         Request::Recover => nodes::recover(cluster)?,
         Request::Stop => ValidatedWrite::action(cluster.me(), Key::NodeDescription(cluster.me()), Action::Stop),

@@ -6,7 +6,7 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind, VolumeChange};
 use peer_model::ids::ServiceId;
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::rebalance::{Rebalance, RebalancePolicy};
+use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::volume::{VolumeBinding, VolumeHold, is_valid_volume_name};
 
@@ -46,15 +46,11 @@ pub fn update_volume(
     Ok(ValidatedWrite::new(name, key.clone(), vec![(key, binding.map(Value::Volume))]))
 }
 
-/// Plans the rebalancing of a service. Writes nothing if no further task must move.
-pub fn rebalance(id: ServiceId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let service = cluster.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
-    let moves = crate::planning::rebalance_plan(&[id], cluster).into_iter().next().unwrap_or(Ok(Default::default()));
-    let moves = moves.map_err(|reason| RequestError::CannotRebalance { service: service.name.clone(), reason })?;
-    let key = Key::Rebalance(id);
-    let is_new = !moves.is_empty() && cluster.store.moves(id).is_none_or(|old| old.is_empty());
+/// Validates the start of a rebalancing.
+pub fn rebalance(id: ServiceId, moves: Moves, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    cluster.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
     let value = Value::Rebalance(Rebalance { service: id, moves, is_automatic: false });
-    Ok(ValidatedWrite::new(id, key.clone(), is_new.then_some((key, Some(value))).into_iter().collect()))
+    Ok(ValidatedWrite::new(id, Key::Rebalance(id), vec![(Key::Rebalance(id), Some(value))]))
 }
 
 /// Returns the write of a new rebalancing policy.

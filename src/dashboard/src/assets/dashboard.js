@@ -325,7 +325,8 @@ function updateTaskCard(element, task) {
   const [tag, name, , reason] = element.children;
   setText(tag, tagOf(task.image) + (age ? ` (${age})` : ""));
   setText(name, taskName(task));
-  setText(element.children[2], stateText(task) + (task.attempt ? `, attempt ${task.attempt + 1}` : ""));
+  const details = [task.attempt && `attempt ${task.attempt + 1}`, task.provisional && "provisional"].filter(Boolean);
+  setText(element.children[2], [stateText(task), ...details].join(", "));
   element.children[2].className = "state-" + kind;
   setText(reason, task.error || (task.phase === "pending" && task.note) || "");
 }

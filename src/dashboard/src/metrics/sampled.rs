@@ -72,6 +72,17 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         per_service(|s| u64::from(s.rollout.as_ref().is_some_and(|r| r.state.is_paused()))),
     );
     scrape.gauges(
+        "service_rebalance_moves",
+        "Tasks that a rebalancing has yet to move",
+        per_service(|s| s.remaining_moves as u64),
+    );
+    let provisional = snapshot.tasks.iter().filter(|view| view.task.is_provisional && view.task.desired.is_live());
+    scrape.gauge(
+        "tasks_provisional",
+        "Replicas that were started without a leader and not adopted",
+        provisional.count(),
+    );
+    scrape.gauges(
         "service_write_pending",
         "1 while a majority of the voters has not acknowledged the service's last change",
         per_service(|s| u64::from(s.pending.is_some())),
