@@ -3,6 +3,7 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
+use super::progress;
 use super::template;
 use super::units;
 use clap::{Args, Subcommand};
@@ -10,6 +11,7 @@ use peer_api_types::{
     ClusterStatus, DashboardResponse, Liveness, NetworkStatus, NodeCounts, NodeSummary, RotateTokenResponse,
     TokenResponse, UpdateResponse,
 };
+use std::time::{Duration, Instant};
 
 const TOKEN_EXAMPLES: &str = "\
 Examples:
@@ -89,7 +91,7 @@ pub struct RecoverArgs {
 /// Runs a `peer cluster` subcommand.
 pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
-        ClusterCommand::Recover(args) => recover(args, client, console).await,
+        ClusterCommand::Recover(args) => recover(args, SUSPICION_DELAY, client, console).await,
     }
 }
 
@@ -268,11 +270,48 @@ fn format_voters(voters: &[NodeSummary]) -> String {
     voters.iter().map(format_voter).collect::<Vec<_>>().join(", ")
 }
 
-async fn recover(args: &RecoverArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let status: ClusterStatus = client.get("/peer/status").await?;
-    if status.quorum {
-        return Err(CliError::new("a majority of the voters is alive: there is nothing to recover"));
+/// How long the failure detector can take to suspect voters that have just failed.
+const SUSPICION_DELAY: Duration = Duration::from_secs(5);
+/// How long `peer cluster recover` waits for suspected voters to respond or to be declared down.
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the status once it shows no quorum. Voters that failed seconds ago still count as alive,
+/// so this fails only if a majority is not even suspected after `suspicion_delay`.
+async fn wait_for_lost_quorum(
+    suspicion_delay: Duration,
+    client: &Client,
+    console: &mut Console,
+) -> Result<ClusterStatus, CliError> {
+    let (started, mut has_explained) = (Instant::now(), false);
+    loop {
+        let status: ClusterStatus = client.get("/peer/status").await?;
+        if !status.quorum {
+            return Ok(status);
+        }
+        let alive = status.voters.iter().filter(|voter| voter.liveness == Liveness::Alive).count();
+        let is_sole_voter = matches!(&status.voters[..], [voter] if voter.id == status.node.id);
+        if is_sole_voter || alive * 2 > status.voters.len() && started.elapsed() >= suspicion_delay {
+            return Err(CliError::new("a majority of the voters is alive: there is nothing to recover"));
+        }
+        if started.elapsed() >= SUSPICION_TIMEOUT {
+            let voters = format_voters(&status.voters);
+            return Err(CliError::new(format!("cannot determine whether the voters are alive: {voters}"))
+                .hint("run this command again when `peer status` shows \"Quorum: NO\""));
+        }
+        if !std::mem::replace(&mut has_explained, true) {
+            console.note("Checking whether the voters are still alive...");
+        }
+        tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
+}
+
+async fn recover(
+    args: &RecoverArgs,
+    suspicion_delay: Duration,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let status = wait_for_lost_quorum(suspicion_delay, client, console).await?;
     let unavailable = status.nodes.down + status.nodes.away;
     let live = status.nodes.total.saturating_sub(unavailable);
     console.note(&format!(
@@ -362,7 +401,7 @@ mod tests {
             _ => (200, json!({ "Warnings": null })),
         });
         let (mut console, _, err) = console(false);
-        recover(&RecoverArgs { yes: true }, &agent.client(), &mut console).await.unwrap();
+        recover(&RecoverArgs { yes: true }, Duration::ZERO, &agent.client(), &mut console).await.unwrap();
         assert!(
             err.text().contains("node1, node2 (down)") && err.text().contains("the 2 of 5 nodes"),
             "{}",
@@ -376,13 +415,33 @@ mod tests {
         let agent = FakeAgent::start(|_| {
             let mut status = sample_status();
             status["Quorum"] = true.into();
+            status["Voters"][1]["Liveness"] = "alive".into();
             (200, status)
         });
         let (mut console, out, err) = console(false);
-        let error = recover(&RecoverArgs { yes: true }, &agent.client(), &mut console).await.unwrap_err();
+        let error =
+            recover(&RecoverArgs { yes: true }, Duration::ZERO, &agent.client(), &mut console).await.unwrap_err();
         assert!(error.message().contains("nothing to recover"), "{error}");
         assert_eq!((out.text().as_str(), err.text().as_str()), ("", ""));
         assert_eq!(agent.requests(), ["GET /peer/status"]);
+    }
+
+    #[tokio::test]
+    async fn recover_waits_until_failed_voters_are_declared_down() {
+        for (states, suspicion_delay) in [(["alive", "suspect"], SUSPICION_TIMEOUT), (["suspect"; 2], Duration::ZERO)] {
+            let polls = std::sync::atomic::AtomicUsize::new(0);
+            let agent = FakeAgent::start(move |request| {
+                let mut status = sample_status();
+                if let Some(state) = states.get(polls.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
+                    status["Quorum"] = true.into();
+                    status["Voters"][1]["Liveness"] = (*state).into();
+                }
+                (200, if request.method == "GET" { status } else { json!({}) })
+            });
+            let (mut console, _, _) = console(false);
+            recover(&RecoverArgs { yes: true }, suspicion_delay, &agent.client(), &mut console).await.unwrap();
+            assert_eq!(agent.requests()[2..], ["GET /peer/status", "POST /peer/recover"]);
+        }
     }
 
     #[tokio::test]
