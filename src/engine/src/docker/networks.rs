@@ -241,7 +241,7 @@ impl DockerEngine {
                 // Another agent on this engine created the network first. Inspect the network
                 // again.
                 Err(error) if status(&error) == Some(409) && !is_last_attempt => {}
-                Err(error) => return Err(to_op_error(&error)),
+                Err(error) => return Err(creation_error(&network.name, &error)),
             }
         }
         Ok(())
@@ -413,7 +413,40 @@ fn keeps_bridge(container: &ContainerSummary, removal: Removal) -> bool {
     }
 }
 
+/// Converts the error of creating a bridge. Without a router, the engine selects the subnet, and
+/// its default pools hold only about 30.
+fn creation_error(name: &str, error: &bollard::errors::Error) -> OpError {
+    // The engine has no code for this error. The second text is that of Docker 27 and later.
+    const POOLS_EXHAUSTED: [&str; 2] = ["non-overlapping IPv4 address pool", "address pools have been fully subnetted"];
+    match to_op_error(error) {
+        OpError::Refused(message) if POOLS_EXHAUSTED.iter().any(|text| message.contains(text)) => refused(format!(
+            "cannot create network {name}: the Docker Engine on this node has no free subnet; set smaller subnets with default-address-pools in its daemon.json, or create the network with --subnet"
+        )),
+        other => other,
+    }
+}
+
 fn is_connected_already(error: &bollard::errors::Error) -> bool {
     matches!(error, bollard::errors::Error::DockerResponseServerError { status_code: 403 | 409, message }
         if message.contains("already exists in network"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exhausted_pools_error_names_the_engine_setting() {
+        let convert = |message: &str| {
+            let message = message.to_owned();
+            creation_error("front", &bollard::errors::Error::DockerResponseServerError { status_code: 404, message })
+        };
+        for message in [
+            "could not find an available, non-overlapping IPv4 address pool among the defaults to assign to the network",
+            "all predefined address pools have been fully subnetted",
+        ] {
+            assert!(matches!(convert(message), OpError::Refused(text) if text.contains("default-address-pools")));
+        }
+        assert_eq!(convert("no"), OpError::Refused("no".to_owned()));
+    }
 }
