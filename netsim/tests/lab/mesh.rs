@@ -263,6 +263,8 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
     nft("table ip firewall { chain input { type filter hook prerouting priority raw; \
          udp dport 7373 @th,64,32 { 0x01000000, 0x02000000, 0x03000000, 0x04000000 } drop; }; }");
     cluster.wait_until(1, "the status names node 2", || cluster.peer(1, &["status"]).contains("cannot reach node2"));
+    let warnings = cluster.peer(1, &["status", "--format", "{{.Warnings}}"]);
+    assert!(warnings.contains("node2 (UDP port 7373)"), "{warnings}");
     wait_for_routes("everywhere", "kernel", 2);
     wait_for_routes("pinned", "userspace", 1);
     assert_eq!((responders(9_060), responders(9_061)), (2, 1));
@@ -271,5 +273,34 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
     wait_for_routes("everywhere", "kernel", 3);
     wait_for_routes("pinned", "kernel", 1);
     assert_eq!((responders(9_060), responders(9_061)), (3, 1));
+    cluster.tear_down();
+}
+
+/// The replica listens on port 5000, which is inside the range. The service also has an anonymous
+/// volume and a named one, because only a real engine has volumes.
+#[test]
+fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_anonymous_volumes() {
+    let Some(cluster) = Cluster::up_with_mesh(3, "kernel") else { return };
+    cluster.wait_voters(1, 3);
+    let term = || cluster.peer(1, &["status", "--format", "{{.Leader.Term}}"]);
+    let term_before = term();
+    // Together, the two ranges have 10,001 ports. They leave out the agents' port.
+    let ranges = "-p 1000-7000:1000-7000/udp -p 10000-13999:10000-13999/udp";
+    let mounts = "--mount type=volume,target=/anonymous --mount type=volume,source=named,target=/named";
+    let flags = format!("{ranges} {mounts} --constraint node.hostname==node2");
+    cluster.create(1, "rtp", 9_064, &flags.split(' ').collect::<Vec<_>>());
+    for node in 1..=3 {
+        let addr = SocketAddr::new(address(node).parse().unwrap(), 5_000);
+        cluster.wait_until(1, &format!("node {node} forwards the range"), || udp_responses(addr, 1).is_some());
+        cluster.run(node, "test $(nft list table ip peer | wc -l) -lt 200 && test $(wc -l < /proc/net/udp6) -lt 20");
+    }
+    let ports = cluster.peer(3, &["mesh", "ls", "--format", "{{.Port}} {{.Path}} {{.Service}}"]);
+    assert_eq!(ports, "9064/tcp kernel rtp\n1000-7000/udp kernel rtp\n10000-13999/udp kernel rtp\n");
+
+    let volumes = || cluster.docker(2, &["volume", "ls", "-q"]);
+    assert_eq!(volumes().lines().count(), 2);
+    cluster.peer(1, &["service", "scale", "-d", "rtp=0"]);
+    cluster.wait_until(1, "only the named volume remains", || volumes().trim() == "named");
+    assert_eq!(term(), term_before);
     cluster.tear_down();
 }

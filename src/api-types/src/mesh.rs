@@ -20,8 +20,11 @@ pub struct Mesh {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MeshPort {
-    /// The port number.
+    /// The port number, or the first port of a range.
     pub port: u16,
+    /// The last port, if the entry is a range.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_port: Option<u16>,
     /// The transport protocol.
     pub protocol: Protocol,
     /// The load-balancing options, as `KEY=VALUE,...`.

@@ -13,7 +13,9 @@ use peer_core::view::{
 use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::network::{Ipv4Net, OverlayAttachment};
 use peer_model::object::ObjectKind;
+use peer_model::spec::{Protocol, PublishMode};
 use peer_network::table::Address;
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
@@ -87,6 +89,22 @@ impl Snapshot {
     /// Returns the network with this id.
     pub fn network(&self, id: ObjectId) -> Option<&NetworkView> {
         self.networks.iter().find(|network| network.object.id == id)
+    }
+
+    /// Returns the name of the service behind each ingress port, or behind the range that it starts.
+    pub fn port_owners(&self) -> BTreeMap<(Protocol, u16), &str> {
+        let mut owners = BTreeMap::new();
+        for view in self.services.iter().rev() {
+            let ports = view.spec.port_groups(&view.service.ports).into_iter().map(|group| group.first);
+            let ports =
+                ports.filter(|port| port.mode == PublishMode::Ingress).map(|port| (port.protocol, port.published));
+            owners.extend(
+                ports
+                    .filter(|port| !view.port_conflicts.contains_key(port))
+                    .map(|port| (port, view.service.name.as_str())),
+            );
+        }
+        owners
     }
 
     /// Returns the local node, if nodes were requested.

@@ -63,7 +63,7 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
     let mut rows: Vec<Row> = mesh.ports.iter().flat_map(|port| port_rows(port, args.list.no_trunc)).collect();
     rows.retain(|row| {
         FIELDS.iter().zip(&row.cells).all(|(field, cell)| {
-            let matches = |value: &&str| cell == value || *field == "Port" && cell.split('/').next() == Some(value);
+            let matches = |value: &&str| cell == value || *field == "Port" && includes_port(cell, value);
             filters.get(field).is_none_or(|values| values.iter().any(matches))
         })
     });
@@ -74,11 +74,23 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
     Ok(())
 }
 
+/// Returns true if a cell such as `80/tcp` or `10000-20000/udp` includes the port `number`.
+fn includes_port(cell: &str, number: &str) -> bool {
+    let numbers = cell.split('/').next().unwrap_or_default();
+    let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
+    matches!([first, number, last].map(str::parse::<u16>), [Ok(first), Ok(number), Ok(last)] if (first..=last).contains(&number))
+}
+
 /// Returns one row per replica. A port without replicas gets one row with the port's own counters.
 fn port_rows(port: &MeshPort, no_trunc: bool) -> Vec<Row> {
     let row = |id: &str, replica: String, node: &str, state: &str, [open, total, failed]: [u64; 3]| {
         let cells = vec![
-            format!("{}/{}", port.port, port.protocol),
+            format!(
+                "{}{}/{}",
+                port.port,
+                port.last_port.map(|last| format!("-{last}")).unwrap_or_default(),
+                port.protocol
+            ),
             port.options.clone(),
             port.path.to_string(),
             port.service.clone(),
@@ -153,6 +165,18 @@ mod tests {
              90/tcp                    kernel      db                            blocked    0         -         2\n"
         );
         assert_eq!(err, "warning: port 90 cannot be opened on this node: address in use\n");
+    }
+
+    #[test]
+    fn range_has_one_row_that_matches_each_of_its_ports() {
+        let range = crate::testing::from_json(json!({ "Port": 10_000, "LastPort": 20_000, "Protocol": "udp" }));
+        let cell = &port_rows(&range, false)[0].cells[0];
+        assert_eq!(cell, "10000-20000/udp");
+        assert_eq!(
+            ["9999", "10000", "20000", "20001"].map(|port| includes_port(cell, port)),
+            [false, true, true, false]
+        );
+        assert!(includes_port("80/tcp", "80") && !includes_port("80/tcp", "8"));
     }
 
     #[tokio::test]

@@ -178,6 +178,9 @@ impl Core {
             Event::Mesh(MeshEvent::PortsBlocked(ports)) => {
                 self.description.set_blocked_ports(ports, &mut self.cluster.store, &mut self.outbox, now);
             }
+            Event::Mesh(MeshEvent::DirectPortsBlocked(ports)) => {
+                self.routes.set_blocked_direct_ports(ports, &self.cluster, &mut self.outbox);
+            }
             Event::Network(event) => self.on_network(event, now),
             Event::Attachments(attachments) => {
                 self.description.set_attachments(attachments, &mut self.cluster.store, now)

@@ -10,7 +10,7 @@ use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView};
 use peer_model::ids::NodeId;
 use peer_model::network::{Addresses, NetworkSupport};
 use peer_model::node::{EngineState, Liveness};
-use peer_model::spec::{Mode, Order, PublishMode};
+use peer_model::spec::{Mode, Order, PortGroup, PublishMode};
 use peer_model::task::Slot;
 use peer_model::time::WallTime;
 use serde_json::{Value, json};
@@ -138,9 +138,9 @@ fn service(view: &ServiceView) -> Value {
         Mode::Global | Mode::GlobalJob => None,
     };
     let mode = view.spec.mode.as_str();
-    let port = |p: &peer_model::spec::PublishedPort| {
+    let port = |PortGroup { first: p, last }: PortGroup<'_>| {
         let mode = if p.mode == PublishMode::Host { "host" } else { "ingress" };
-        json!({"published": p.published, "target": p.target, "protocol": p.protocol.as_str(), "mode": mode})
+        json!({"published": p.published, "last": last, "target": p.target, "protocol": p.protocol.as_str(), "mode": mode})
     };
     let rolls_back = view.rollout.as_ref().is_some_and(|r| r.state.is_rollback());
     let config = if rolls_back { view.spec.rollback } else { view.spec.update };
@@ -161,7 +161,7 @@ fn service(view: &ServiceView) -> Value {
         "running": view.running,
         "desired": view.desired_now(),
         "image": view.spec.task.container.image,
-        "ports": view.service.ports.iter().map(port).collect::<Vec<_>>(),
+        "ports": view.spec.port_groups(&view.service.ports).into_iter().map(port).collect::<Vec<_>>(),
         "virtualIps": addresses(&view.virtual_ips),
         "rollout": rollout,
         "pending": view.pending.map(|note| note.to_string()),

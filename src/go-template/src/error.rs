@@ -89,9 +89,9 @@ pub enum RenderError {
     /// The output is too large.
     #[error("the output exceeds the limit of {} bytes", render::MAX_BYTES)]
     OutputTooLarge,
-    /// The evaluation takes too many steps.
-    #[error("rendering exceeds the limit of {} steps", render::MAX_STEPS)]
-    TooManySteps,
+    /// The evaluation takes more than this number of steps.
+    #[error("rendering exceeds the limit of {0} steps")]
+    TooManySteps(usize),
     /// No variable with this name is in scope.
     #[error("there is no variable ${0}")]
     UndefinedVariable(String),

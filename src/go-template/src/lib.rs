@@ -29,6 +29,7 @@ const MAX_DEPTH: usize = 32;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Template {
     body: Vec<Node>,
+    max_steps: usize,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -72,6 +73,11 @@ impl Template {
         parse::parse_template(text, extra_functions)
     }
 
+    /// Replaces the default limit on the number of evaluation steps.
+    pub fn with_max_steps(self, max_steps: usize) -> Self {
+        Self { max_steps, ..self }
+    }
+
     /// Returns the last name of each printed field path. These are the column titles if the
     /// template renders a table row.
     pub fn printed_fields(&self) -> Vec<&str> {
@@ -94,13 +100,19 @@ impl Template {
 
     /// Renders the template. Fails on a type error, an undefined variable or an exceeded limit.
     pub fn render(&self, data: &RenderContext<'_>) -> Result<String, RenderError> {
-        render::render(self, data, render::Branches::Taken)
+        render::render(self, data, render::Branches::Taken).0
     }
 
     /// Evaluates every branch with sample data, regardless of the conditions. An error means that
     /// some real data with the same types would also fail.
     pub fn check_all_branches(&self, data: &RenderContext<'_>) -> Result<(), RenderError> {
-        render::render(self, data, render::Branches::All).map(|_| ())
+        render::render(self, data, render::Branches::All).0.map(|_| ())
+    }
+
+    /// Returns the number of steps that [`Self::check_all_branches`] takes until it ends or fails.
+    /// It exceeds the template's limit if the evaluation stopped there.
+    pub fn count_steps(&self, data: &RenderContext<'_>) -> usize {
+        render::render(self, data, render::Branches::All).1
     }
 
     /// Returns the first field path on the root value for which `is_known` returns false.

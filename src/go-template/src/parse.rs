@@ -9,7 +9,7 @@ pub fn parse_template(text: &str, extra_functions: &[&str]) -> Result<Template, 
     let mut parser = Parser { segments: segments.into_iter(), extra_functions, depth: 0 };
     let (body, end) = parser.block()?;
     match end {
-        BlockEnd::EndOfInput => Ok(Template { body }),
+        BlockEnd::EndOfInput => Ok(Template { body, max_steps: super::render::MAX_STEPS }),
         BlockEnd::End => Err(ParseError::UnmatchedEnd),
         BlockEnd::Else(_) => Err(ParseError::UnmatchedElse),
     }

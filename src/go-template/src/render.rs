@@ -4,8 +4,8 @@ use super::functions::{self, format_go_value, is_true};
 use super::{Call, Node, Pipeline, RenderError, Template, Term};
 use serde_json::Value;
 
-/// Maximum number of evaluation steps, which stops deeply nested loops over long lists. Reading a
-/// list or map costs one step for each entry.
+/// Default limit on evaluation steps, which stops deeply nested loops over long lists. Reading or
+/// computing a value costs steps in proportion to its size.
 pub const MAX_STEPS: usize = 1_000_000;
 /// Maximum output size in bytes. It is larger than any secret or config.
 pub const MAX_BYTES: usize = 4 * 1024 * 1024;
@@ -38,21 +38,36 @@ pub enum Branches {
     All,
 }
 
-/// Renders `template` with `data`.
-pub fn render(template: &Template, data: &RenderContext<'_>, branches: Branches) -> Result<String, RenderError> {
-    let mut renderer =
-        Renderer { data, branches, steps: 0, condition_depth: 0, variables: Vec::new(), out: String::new() };
-    renderer.nodes(&template.body, data.root)?;
-    Ok(renderer.out)
+/// Renders `template` with `data`. Also returns the number of steps.
+pub fn render(
+    template: &Template,
+    data: &RenderContext<'_>,
+    branches: Branches,
+) -> (Result<String, RenderError>, usize) {
+    let (max_steps, variables, out) = (template.max_steps, Vec::new(), String::new());
+    let mut renderer = Renderer { data, branches, steps: 0, max_steps, condition_depth: 0, variables, out };
+    let result = renderer.nodes(&template.body, data.root);
+    (result.map(|()| renderer.out), renderer.steps)
 }
 
 /// Reading this many bytes of a string costs one step.
 const STRING_BYTES_PER_STEP: usize = 64;
 
+/// Returns the number of steps that a copy of `value` costs.
+fn copy_cost(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(list) => list.iter().map(copy_cost).sum(),
+        Value::Object(map) => map.iter().map(|(key, item)| key.len() / STRING_BYTES_PER_STEP + copy_cost(item)).sum(),
+        Value::String(text) => text.len() / STRING_BYTES_PER_STEP,
+        _ => 0,
+    }
+}
+
 struct Renderer<'d> {
     data: &'d RenderContext<'d>,
     branches: Branches,
     steps: usize,
+    max_steps: usize,
     /// Number of conditions that are currently being evaluated.
     condition_depth: usize,
     variables: Vec<(String, Value)>,
@@ -73,13 +88,16 @@ impl Renderer<'_> {
 
     fn charge_steps(&mut self, steps: usize) -> Result<(), RenderError> {
         self.steps = self.steps.saturating_add(steps);
-        if self.steps > MAX_STEPS { Err(RenderError::TooManySteps) } else { Ok(()) }
+        if self.steps > self.max_steps { Err(RenderError::TooManySteps(self.max_steps)) } else { Ok(()) }
     }
 
     fn node(&mut self, node: &Node, dot: &Value) -> Result<(), RenderError> {
         let all = self.branches == Branches::All;
         match node {
-            Node::Text(text) => self.out.push_str(text),
+            Node::Text(text) => {
+                self.charge_steps(text.len() / STRING_BYTES_PER_STEP)?;
+                self.out.push_str(text);
+            }
             Node::Print(pipeline) => {
                 let value = self.pipeline(pipeline, dot)?;
                 let text = if value.is_null() { self.data.missing_text.to_owned() } else { format_go_value(&value) };
@@ -165,7 +183,12 @@ impl Renderer<'_> {
         }
         args.extend(piped);
         match &call.head {
-            Term::Function(name) => self.function(name, &args),
+            Term::Function(name) => {
+                // A pipeline of functions that each double their input would exhaust memory.
+                let value = self.function(name, &args)?;
+                self.charge_steps(copy_cost(&value))?;
+                Ok(value)
+            }
             Term::Field(names) if !args.is_empty() => label(names, &args, dot),
             head => self.term(head, dot),
         }
@@ -185,14 +208,7 @@ impl Renderer<'_> {
 
     fn term(&mut self, term: &Term, dot: &Value) -> Result<Value, RenderError> {
         let value = self.value_of(term, dot)?;
-        let entries = match &value {
-            Value::Array(list) => list.len(),
-            Value::Object(map) => map.len(),
-            // Strings also cost steps. Otherwise repeated concatenation could exhaust memory.
-            Value::String(text) => text.len() / STRING_BYTES_PER_STEP,
-            _ => 0,
-        };
-        self.charge_steps(entries)?;
+        self.charge_steps(copy_cost(&value))?;
         Ok(value)
     }
 

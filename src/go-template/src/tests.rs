@@ -91,6 +91,10 @@ fn rendering_stops_at_step_and_size_limits() {
     assert!(render_text(loops, &root).unwrap_err().contains("steps"));
     let grows = "{{range $.L}}{{range $.L}}{{$.Text}}{{end}}{{end}}";
     assert!(render_text(grows, &root).unwrap_err().contains("bytes"));
+    let doubles = format!("{{{{$.Text{}}}}}", " | printf \"%s%s\" $.Text | json".repeat(60));
+    let data = RenderContext { root: &root, missing_text: "", strict: false, call: &|_, _| None };
+    let template = Template::parse(&doubles, &[]).unwrap().with_max_steps(10_000);
+    assert_eq!(template.render(&data), Err(RenderError::TooManySteps(10_000)));
 }
 
 #[test]

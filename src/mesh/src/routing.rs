@@ -300,9 +300,9 @@ impl RoutingState {
         open.values().all(is_idle)
     }
 
-    /// Returns the published ports in the route table.
-    pub fn ports(&self) -> Vec<Port> {
-        self.lock().table.ports.keys().copied().collect()
+    /// Returns the active route table.
+    pub fn table(&self) -> Arc<RouteTable> {
+        self.lock().table.clone()
     }
 
     /// Returns the options of `port`.
@@ -348,6 +348,7 @@ impl RoutingState {
             PortView {
                 protocol: port.0,
                 port: port.1,
+                last_port: inner.table.ranges.get(port).copied(),
                 options: inner.table.options(*port),
                 path: "userspace",
                 blocked: inner.blocked.get(port).cloned(),

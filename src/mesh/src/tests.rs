@@ -412,3 +412,16 @@ async fn tunnel_connects_only_to_published_targets() {
     let (_first, from) = within("the test's own connection", private.accept()).await.unwrap();
     assert_eq!(from, own_connection.local_addr().unwrap());
 }
+
+#[tokio::test]
+async fn range_is_reported_with_the_limit_and_opens_no_socket() {
+    let first = free_port().await;
+    let mut routes = (*table(first, &[first])).clone();
+    routes.ranges.insert((Protocol::Tcp, first), u16::MAX);
+    let mut mesh = Mesh::start();
+    mesh.plane.apply(1, Arc::new(routes));
+    let MeshEvent::PortsBlocked(blocked) = mesh.event().await else { panic!("the range must be reported first") };
+    assert!(blocked.len() == 1 && blocked[&first].contains("at most 256 ports"), "{blocked:?}");
+    assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
+    TcpListener::bind((LOCALHOST, first)).await.unwrap();
+}

@@ -2,7 +2,7 @@
 //!
 //! Each published TCP port has a listener. A connection is served by a copy loop or, on an
 //! HTTP-aware port, by a reverse proxy ([`super::http`]). Each published UDP port has one socket
-//! ([`super::udp`]).
+//! ([`super::udp`]). A range of ports would need thousands of sockets, so it gets none.
 
 use super::connector::Connector;
 use super::copy::{
@@ -16,6 +16,7 @@ use super::view::MeshView;
 use super::{DataPlane, MeshEventSender, proxy_protocol, udp};
 use futures_util::future::BoxFuture;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::limits::MAX_PROXIED_RANGE;
 use peer_model::spec::Protocol;
 use peer_routing::MeshEvent;
 use peer_routing::{Port, RouteTable};
@@ -72,6 +73,17 @@ impl UserspaceDataPlane {
         events: MeshEventSender,
         stop: CancellationToken,
     ) -> Self {
+        Self::start_with(bind, tunnels, events, stop, false)
+    }
+
+    /// Like [`Self::start`]. If `kernel_forwards_ranges` is true, ranges are not reported as blocked.
+    pub(super) fn start_with(
+        bind: IpAddr,
+        tunnels: Arc<dyn TunnelOpener>,
+        events: MeshEventSender,
+        stop: CancellationToken,
+        kernel_forwards_ranges: bool,
+    ) -> Self {
         let routing = RoutingState::new();
         let (tables, table_queue) = mpsc::unbounded_channel();
         let (drains, drain_queue) = mpsc::unbounded_channel();
@@ -87,6 +99,7 @@ impl UserspaceDataPlane {
         let (http_clients, closing) = (TaskTracker::new(), stop.child_token());
         let listeners = Listeners {
             bind,
+            kernel_forwards_ranges,
             context,
             events: events.clone(),
             connection_permits: connection_permits.clone(),
@@ -193,6 +206,7 @@ async fn watch_drains(
 /// The background task that applies route tables and opens and closes listeners.
 struct Listeners {
     bind: IpAddr,
+    kernel_forwards_ranges: bool,
     context: Arc<ProxyContext>,
     events: MeshEventSender,
     connection_permits: Arc<Semaphore>,
@@ -260,9 +274,11 @@ impl Listeners {
         }
     }
 
-    /// Opens a listener for each port in the route table and closes all others.
+    /// Opens a listener for each single port in the route table and closes all others.
     async fn reconcile_listeners(&mut self) {
-        let desired: BTreeSet<Port> = self.context.routing.ports().into_iter().collect();
+        let table = self.context.routing.table();
+        let desired: BTreeSet<Port> =
+            table.ports.keys().filter(|port| !table.ranges.contains_key(port)).copied().collect();
         self.open.retain(|port, listener| {
             let keep = desired.contains(port);
             if !keep {
@@ -271,6 +287,14 @@ impl Listeners {
             keep
         });
         let mut blocked = BTreeMap::new();
+        for (port, last) in table.ranges.iter().filter(|_| !self.kernel_forwards_ranges) {
+            let reason = format!(
+                "the range {}-{last}/{} needs the kernel data plane, because the userspace data plane opens ranges of at most {MAX_PROXIED_RANGE} ports",
+                port.1,
+                port.0.as_str()
+            );
+            blocked.insert(*port, reason);
+        }
         for port in desired {
             if self.open.contains_key(&port) {
                 continue;

@@ -17,8 +17,10 @@ pub struct MeshView {
 pub struct PortView {
     /// The transport protocol.
     pub protocol: Protocol,
-    /// The published port number.
+    /// The published port number, or the first port of a range.
     pub port: u16,
+    /// The last port, if this is a range.
+    pub last_port: Option<u16>,
     /// The port's proxy and load-balancing options.
     pub options: PortOptions,
     /// The component that currently forwards this port's connections: `kernel` or `userspace`. The

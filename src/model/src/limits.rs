@@ -32,8 +32,47 @@ pub const MAX_CONFIG_BYTES: usize = 1000 * 1024;
 pub const MAX_MEMBERS: usize = 4_096;
 /// With at most this many live nodes, a new record is pushed directly to all of them.
 pub const MAX_DIRECT_PUSH_NODES: usize = 32;
-/// Maximum number of replicas of one service.
-pub const MAX_REPLICAS: u64 = 50_000;
+/// Maximum number of replicas of one service. The leader schedules them in one step, which takes
+/// about 30 ms per 1,000 tasks and must be much shorter than the lease.
+pub const MAX_REPLICAS: u64 = 5_000;
+/// Maximum number of completions of one job.
+pub const MAX_JOB_COMPLETIONS: u64 = 50_000;
+/// Maximum product of a service's replicas and the size of its spec. The leader and the workers
+/// read the spec once for each task.
+pub const MAX_SERVICE_BYTES: usize = 128 * 1024 * 1024;
+/// Maximum number of ports in a spec, including every port of a range. They fit in
+/// [`MAX_SPEC_BYTES`] in the docker CLI's encoding.
+pub const MAX_PORTS: usize = 12_000;
+/// A run of more consecutive ports than this is routed as one range, which only the kernel data
+/// plane can forward. Each other port has its own socket and its own rules.
+pub const MAX_PROXIED_RANGE: usize = 256;
+/// Maximum number of one service's ports, where a range counts as one port.
+pub const MAX_SERVICE_PORTS: usize = 1_024;
+/// Maximum number of ingress ports in the cluster, where a range counts as one port. The kernel's
+/// time to load the rules grows quadratically: 0.25 s for 1,024 ports, and 4 s for 4,096.
+pub const MAX_CLUSTER_PORTS: usize = 2_048;
+/// Maximum product of a service's replicas and its ports, where a range counts as one port. Every
+/// node recomputes these routes when one of the service's tasks changes.
+pub const MAX_SERVICE_ROUTES: usize = 20_000;
+/// Maximum number of entries in a spec's environment, command, arguments or extra hosts, and in
+/// each of its maps of labels.
+pub const MAX_LONG_LIST: usize = 4_096;
+/// Maximum number of entries in each list or map of a spec that has no limit of its own.
+pub const MAX_LIST: usize = 256;
+/// Maximum number of a service's constraints, of its placement preferences, and of its platforms.
+/// The scheduler evaluates them for each task and node.
+pub const MAX_PLACEMENT_RULES: usize = 64;
+/// Maximum number of networks of one service.
+pub const MAX_SERVICE_NETWORKS: usize = 50;
+/// Maximum number of a service's aliases on one network.
+pub const MAX_ALIASES: usize = 64;
+/// Maximum number of secrets and configs of one service.
+pub const MAX_SERVICE_FILES: usize = 200;
+/// Maximum total size of one service's secrets and configs. A node copies them for each task.
+pub const MAX_SERVICE_FILE_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum number of evaluation steps for all templates of a spec together. A placeholder such as
+/// `{{.Task.Slot}}` takes about 20 steps, and about two more for each service label.
+pub const MAX_TEMPLATE_STEPS: usize = 50_000;
 /// Maximum number of tasks that one rebalancing of a service moves. Each move visits every node.
 pub const MAX_REBALANCE_MOVES: usize = 500;
 /// Maximum size of the body of an API request.

@@ -8,7 +8,7 @@ use peer_model::record::RevisionId;
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_scheduler::{NoSuitableNode, PlacementRequest, ReplacedTask, Scheduler, UnsuitableNode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -149,9 +149,10 @@ impl ServiceReconciler<'_> {
             ports.filter(|port| port.published != 0).map(|port| (port.protocol, port.published))
         };
         let has_port_conflict = |task: &Task| {
+            let own: BTreeSet<_> = ports(task).collect();
             let neighbors =
-                || self.tasks.live().filter(|t| t.node == task.node && t.slot != task.slot && self.is_serving(t));
-            ports(task).any(|port| neighbors().flat_map(ports).any(|taken| taken == port))
+                self.tasks.live().filter(|t| t.node == task.node && t.slot != task.slot && self.is_serving(t));
+            !own.is_empty() && neighbors.flat_map(ports).any(|taken| own.contains(&taken))
         };
         let rejected = self.tasks.failed().filter(|(t, s)| t.desired.is_live() && s.phase == TaskPhase::Rejected);
         let conflicting: Vec<TaskId> =

@@ -12,7 +12,7 @@
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
-use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort};
+use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort, group_ports};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +28,9 @@ pub struct RouteTable {
     /// The backends of every published port, in a deterministic order. A port with no routable
     /// replica has an empty list: it stays open, and clients wait.
     pub ports: BTreeMap<Port, Arc<[Backend]>>,
+    /// The last port of each key of `ports` that starts a range. All other fields represent a range
+    /// by its first port. See [`peer_model::spec::PortGroup`].
+    pub ranges: BTreeMap<Port, u16>,
     /// The published target ports of all local replicas, including deregistered replicas whose
     /// connections are draining. The agent connects tunnels from other nodes only to these
     /// addresses.
@@ -43,6 +46,8 @@ pub struct RouteTable {
     /// The ingress addresses and target ports of the local replicas. Each forwards to one address in
     /// `local_targets`.
     pub ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
+    /// The last port of each key of `ingress_targets` that starts a range.
+    pub ingress_ranges: BTreeMap<(Protocol, SocketAddrV4), u16>,
     /// The other members that are considered down.
     pub down_nodes: Arc<BTreeSet<NodeId>>,
     /// The addresses of the other nodes with which this node exchanges connections to published ports
@@ -77,6 +82,9 @@ pub enum MeshEvent {
     /// The published ports that cannot be opened on this node, each with the reason. Replaces the
     /// previous report.
     PortsBlocked(BTreeMap<u16, String>),
+    /// The published TCP ports on which other nodes do not accept this node's direct connections.
+    /// Replaces the previous report.
+    DirectPortsBlocked(BTreeMap<NodeId, BTreeSet<u16>>),
 }
 
 impl RouteTable {
@@ -156,6 +164,8 @@ pub struct Router {
     /// The services that publish each port, oldest first. Two nodes can concurrently assign one
     /// port to two services. The service that was created first gets the port.
     publishers: BTreeMap<Port, BTreeSet<(WallTime, ServiceId)>>,
+    /// The last port of each range in `publishers`.
+    ranges: BTreeMap<(Port, (WallTime, ServiceId)), u16>,
     conflicts: PortConflicts,
     table: Arc<RouteTable>,
 }
@@ -170,7 +180,7 @@ pub struct ServicePorts<'a> {
     pub created: WallTime,
     /// The ports, with their numbers assigned. They are opened before the first replica runs.
     pub ports: &'a [PublishedPort],
-    /// Options of each port.
+    /// Options of the ports. A port without an entry uses the defaults.
     pub options: BTreeMap<Port, PortOptions>,
 }
 
@@ -179,10 +189,12 @@ pub struct ServicePorts<'a> {
 struct ServiceRoutes {
     created: WallTime,
     ports: BTreeMap<Port, Vec<(Liveness, Backend)>>,
+    ranges: BTreeMap<Port, u16>,
     /// Options of the ports that do not use the defaults.
     options: BTreeMap<Port, PortOptions>,
     local_targets: BTreeMap<(TaskId, Port), SocketAddr>,
     ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
+    ingress_ranges: BTreeMap<(Protocol, SocketAddrV4), u16>,
 }
 
 impl Router {
@@ -192,6 +204,7 @@ impl Router {
             me,
             service_routes: BTreeMap::new(),
             publishers: BTreeMap::new(),
+            ranges: BTreeMap::new(),
             conflicts: BTreeMap::new(),
             table: Arc::default(),
         }
@@ -226,6 +239,10 @@ impl Router {
         table.local_targets.extend(routes.local_targets.iter().map(|(target, addr)| (*target, *addr)));
         table.ingress_targets.retain(|key, addr| old.ingress_targets.get(key) != Some(addr));
         table.ingress_targets.extend(routes.ingress_targets.iter().map(|(key, addr)| (*key, *addr)));
+        table.ingress_ranges.retain(|key, _| !old.ingress_ranges.contains_key(key));
+        table.ingress_ranges.extend(&routes.ingress_ranges);
+        self.ranges.retain(|(_, (_, publisher)), _| *publisher != service);
+        self.ranges.extend(routes.ranges.iter().map(|(port, last)| ((*port, (routes.created, service)), *last)));
         for port in old.ports.keys() {
             if let Some(publishers) = self.publishers.get_mut(port) {
                 publishers.remove(&(old.created, service));
@@ -234,7 +251,14 @@ impl Router {
         for port in routes.ports.keys() {
             self.publishers.entry(*port).or_default().insert((routes.created, service));
         }
-        let ports: BTreeSet<Port> = old.ports.into_keys().chain(routes.ports.keys().copied()).collect();
+        let mut ports: BTreeSet<Port> = old.ports.keys().chain(routes.ports.keys()).copied().collect();
+        if old.created != routes.created || old.ranges != routes.ranges || old.ports.keys().ne(routes.ports.keys()) {
+            // Conflicts with ranges involve other keys than this service's own.
+            ports.extend(self.ranges.keys().map(|(port, _)| *port));
+            for (first, last) in old.ranges.iter().chain(&routes.ranges) {
+                ports.extend(self.publishers.range(*first..=(first.0, *last)).map(|(port, _)| *port));
+            }
+        }
         if !routes.ports.is_empty() {
             self.service_routes.insert(service, routes);
         }
@@ -245,9 +269,10 @@ impl Router {
     }
 
     /// Routes `port` to the oldest service that publishes it, and records conflicts with the
-    /// others.
+    /// others. A range is not routed at all if an older service publishes one of its ports.
     fn assign_port(&mut self, port: Port, table: &mut RouteTable) {
         table.ports.remove(&port);
+        table.ranges.remove(&port);
         table.options.remove(&port);
         table.no_keep_alive.remove(&port);
         self.conflicts.retain(|(conflict_port, _), _| *conflict_port != port);
@@ -258,12 +283,26 @@ impl Router {
         };
         self.conflicts.extend(publishers.map(|other| ((port, other), owner)));
         let Some(routes) = self.service_routes.get(&owner) else { return };
+        let last = routes.ranges.get(&port).copied();
+        let oldest = self.oldest_publisher(port, last.unwrap_or(port.1));
+        if let Some(oldest) = oldest.filter(|oldest| *oldest != owner) {
+            self.conflicts.insert((port, owner), oldest);
+            return;
+        }
+        table.ranges.extend(last.map(|last| (port, last)));
         let backends = routes.ports.get(&port).cloned().unwrap_or_default();
         if backends.iter().map(|(liveness, _)| *liveness).min() == Some(Liveness::Away) {
             table.no_keep_alive.insert(port);
         }
         table.ports.insert(port, healthiest_backends(backends).into());
         table.options.extend(routes.options.get(&port).map(|options| (port, *options)));
+    }
+
+    /// Returns the oldest service that publishes any port from `first` to `last`.
+    fn oldest_publisher(&self, first: Port, last: u16) -> Option<ServiceId> {
+        let inside = self.publishers.range(first..=(first.0, last)).filter_map(|(_, services)| services.first());
+        let covering = self.ranges.iter().filter(|((start, _), end)| (*start..=(start.0, **end)).contains(&first));
+        inside.chain(covering.map(|((_, publisher), _)| publisher)).min().map(|(_, service)| *service)
     }
 
     /// Removes the draining targets whose container no longer runs at the same address. `addresses`
@@ -308,24 +347,31 @@ impl Router {
         published: &ServicePorts<'_>,
         endpoints: impl Iterator<Item = Endpoint>,
     ) -> ServiceRoutes {
-        let routed: Vec<&PublishedPort> = published.ports.iter().filter(|p| is_routed(p)).collect();
+        let has_options = |port: &PublishedPort| {
+            published.options.get(&(port.protocol, port.published)).is_some_and(|set| *set != PortOptions::default())
+        };
+        let groups = group_ports(published.ports, has_options).into_iter().filter(|group| is_routed(group.first));
+        let routed: Vec<(&PublishedPort, Option<u16>)> = groups.map(|group| (group.first, group.last)).collect();
         if routed.is_empty() {
             return ServiceRoutes::default();
         }
-        let ports: BTreeMap<Port, _> = routed.iter().map(|p| ((p.protocol, p.published), Vec::new())).collect();
+        let ports: BTreeMap<Port, _> = routed.iter().map(|(p, _)| ((p.protocol, p.published), Vec::new())).collect();
+        let ranges = routed.iter().filter_map(|(p, last)| Some(((p.protocol, p.published), (*last)?))).collect();
         let has_custom_options =
             |(port, options): &(&Port, &PortOptions)| **options != PortOptions::default() && ports.contains_key(*port);
         let options =
             published.options.iter().filter(has_custom_options).map(|(port, options)| (*port, *options)).collect();
-        let mut routes = ServiceRoutes { created: published.created, ports, options, ..ServiceRoutes::default() };
+        let mut routes =
+            ServiceRoutes { created: published.created, ports, ranges, options, ..ServiceRoutes::default() };
         for endpoint in endpoints {
             let local_ip = (endpoint.node == self.me).then_some(endpoint.local_ip).flatten();
-            for port in &routed {
+            for (port, last) in &routed {
                 if let Some(ip) = local_ip {
                     let addr = SocketAddr::new(ip, port.target);
                     routes.local_targets.insert((endpoint.task, (port.protocol, port.target)), addr);
                     let ingress_addr = endpoint.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target));
                     routes.ingress_targets.extend(ingress_addr.map(|from| ((port.protocol, from), addr)));
+                    routes.ingress_ranges.extend(ingress_addr.map(|from| (port.protocol, from)).zip(*last));
                 }
                 if let Some(address) = backend_address(&endpoint, self.me).filter(|_| endpoint.routable) {
                     let backend = Backend { task: endpoint.task, node: endpoint.node, target: port.target, address };
@@ -501,6 +547,50 @@ mod tests {
         assert_eq!(backend_tasks(router.table(), 80), [2]);
         assert_eq!(router.table().options((Protocol::Tcp, 80)), sticky);
         assert!(router.conflicts().is_empty());
+    }
+
+    fn range(first: u16, last: u16) -> Vec<PublishedPort> {
+        (first..=last).map(|number| port(number, number)).collect()
+    }
+
+    #[test]
+    fn range_has_one_entry_in_each_part_of_the_table() {
+        let ingress_ip = Ipv4Addr::new(10, 192, 0, 7);
+        let endpoints = [Endpoint { ingress_ip: Some(ingress_ip), ..endpoint(1, 1) }, endpoint(2, 2)];
+        let mut router = Router::new(ME);
+        router.update(WEB, &service_ports(&range(10_000, 20_000)), endpoints.into_iter());
+        let table = router.table();
+        assert_eq!((table.ports.len(), table.local_targets.len(), table.ingress_targets.len()), (1, 1, 1));
+        assert_eq!(backend_tasks(table, 10_000), [1, 2]);
+        assert_eq!(table.ranges, BTreeMap::from([((Protocol::Tcp, 10_000), 20_000)]));
+        let ingress_target = (Protocol::Tcp, SocketAddrV4::new(ingress_ip, 10_000));
+        assert_eq!(table.ingress_ranges, BTreeMap::from([(ingress_target, 20_000)]));
+        router.update(WEB, &ServicePorts::default(), std::iter::empty());
+        router.prune_draining_targets(&BTreeMap::new());
+        assert_eq!(**router.table(), RouteTable::default());
+    }
+
+    #[test]
+    fn overlap_with_range_is_won_by_oldest_service_in_any_order() {
+        let (low, high, single) = (range(1_000, 2_000), range(2_000, 3_000), [port(1_500, 80)]);
+        let cases: [(&[_], &[_]); 4] = [(&low, &high), (&high, &low), (&low, &single), (&single, &low)];
+        for (older, newer) in cases {
+            let mut updates =
+                [(WEB, service_ports(older)), (OTHER, ServicePorts { created: WallTime(8), ..service_ports(newer) })];
+            for _ in 0..2 {
+                updates.reverse();
+                let mut router = Router::new(ME);
+                for (service, ports) in &updates {
+                    router.update(*service, ports, std::iter::empty());
+                }
+                let routed = |router: &Router| router.table().ports.keys().map(|port| port.1).collect::<Vec<_>>();
+                assert_eq!(routed(&router), [older[0].published]);
+                assert_eq!(*router.conflicts(), BTreeMap::from([(((Protocol::Tcp, newer[0].published), OTHER), WEB)]));
+                router.update(WEB, &ServicePorts::default(), std::iter::empty());
+                assert_eq!(routed(&router), [newer[0].published]);
+                assert!(router.conflicts().is_empty());
+            }
+        }
     }
 
     #[test]

@@ -126,7 +126,7 @@ fn create(n: usize, replicas: u64) -> Event {
     Event::Request { id: RequestId(n as u64), request: Request::CreateService { spec_json, auth: None } }
 }
 
-/// Schedules `tasks` tasks of ten services on `nodes` nodes. `cpu` returns the CPU seconds used by
+/// Schedules `tasks` tasks of at least ten services on `nodes` nodes. `cpu` returns the CPU seconds used by
 /// this process. Returns `None` if a core fails to boot.
 pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingResult> {
     let mut leader = BenchNode { core: Core::boot(boot_config(0, None), clock_at(0)).ok()?, now: 0 };
@@ -150,7 +150,7 @@ pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingRes
     leader.dispatch(Event::Message { from: id(1), bytes: members_message });
 
     let (start, before) = (leader.now, cpu());
-    let services = 10.min(tasks);
+    let services = 10.min(tasks).max(tasks.div_ceil(peer_model::limits::MAX_REPLICAS as usize));
     for n in 0..services {
         leader.dispatch(create(n, (tasks / services) as u64));
     }

@@ -108,12 +108,17 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
         ));
     }
     if !network.unreachable.is_empty() {
-        let names: Vec<&str> = network.unreachable.iter().map(|node| node.hostname.as_str()).collect();
+        let with_port = |node: &NodeSummary| match node.addr.rsplit_once(':') {
+            Some((_, port)) => format!("{} (UDP port {port})", node.hostname),
+            None => node.hostname.clone(),
+        };
+        let names: Vec<String> = network.unreachable.iter().map(with_port).collect();
         warnings.push(format!(
             "unreachable on the cluster network: {}; to see what is blocked, run `peer network check`",
             names.join(", ")
         ));
     }
+    warnings.extend(snapshot.network_status.direct_port_warnings.iter().cloned());
     for node in &snapshot.nodes {
         let Some(description) = node.description.as_ref().filter(|_| node.liveness != Liveness::Down) else { continue };
         for (port, reason) in &description.blocked_ports {
@@ -246,7 +251,9 @@ mod tests {
         let status = status(&snapshot, "0.1.0", "");
         assert_eq!(status.network.unreachable[1].hostname, "node3");
         assert!(status.warnings[0].contains("nft is missing"), "{:?}", status.warnings);
-        assert!(status.warnings[1].contains("node2, node3; to see what is blocked, run `peer network check`"));
+        assert!(status.warnings[1].contains(
+            "node2 (UDP port 7717), node3 (UDP port 7717); to see what is blocked, run `peer network check`"
+        ));
     }
 
     #[test]

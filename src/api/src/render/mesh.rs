@@ -3,30 +3,25 @@
 
 use crate::Snapshot;
 use peer_api_types::{self as api, Mesh, MeshPort, MeshReplica};
-use peer_core::view::{ServiceView, TaskView};
+use peer_core::view::TaskView;
 use peer_mesh::{MeshView, PortView, ReplicaState, ReplicaView};
 use peer_model::task::Slot;
 
 /// Renders the data plane's state, using `snapshot` to resolve names.
 pub fn mesh(view: &MeshView, snapshot: &Snapshot) -> Mesh {
-    Mesh {
-        data_plane: view.plane.to_owned(),
-        ports: view.ports.iter().map(|port_view| port(port_view, snapshot)).collect(),
-    }
+    let owners = snapshot.port_owners();
+    let render = |view: &PortView| port(view, owners.get(&(view.protocol, view.port)).copied(), snapshot);
+    Mesh { data_plane: view.plane.to_owned(), ports: view.ports.iter().map(render).collect() }
 }
 
-fn port(port_view: &PortView, snapshot: &Snapshot) -> MeshPort {
-    let port_key = (port_view.protocol, port_view.port);
-    let publishes_port =
-        |view: &&ServiceView| view.service.ports.iter().any(|port| (port.protocol, port.published) == port_key);
-    let owner =
-        snapshot.services.iter().filter(publishes_port).find(|view| !view.port_conflicts.contains_key(&port_key));
+fn port(port_view: &PortView, owner: Option<&str>, snapshot: &Snapshot) -> MeshPort {
     MeshPort {
         port: port_view.port,
+        last_port: port_view.last_port,
         protocol: port_view.protocol.to_api().clone(),
         options: port_view.options.to_string(),
         path: port_view.path.into(),
-        service: owner.map(|s| s.service.name.clone()).unwrap_or_default(),
+        service: owner.unwrap_or_default().to_owned(),
         blocked: port_view.blocked.clone().unwrap_or_default(),
         connections: port_view.totals.connections,
         open: port_view.totals.open,

@@ -73,6 +73,7 @@ impl DataPlane for FakeDataPlane {
         let port = PortView {
             protocol: Protocol::Tcp,
             port: 30000,
+            last_port: None,
             options: PortOptions { prefer_local: true, ..PortOptions::default() },
             path: "userspace",
             blocked: None,

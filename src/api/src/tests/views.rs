@@ -227,7 +227,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
         index: Hlc::new(NOW, 2),
         status: Some(status),
         service_name: service.service.name.clone(),
-        spec_json: Some(service.spec_json.clone()),
+        spec_json: Some(service.spec_json.as_str().into()),
         spec: Some(service.spec.clone()),
         up_to_date: true,
         stale_reason: None,
@@ -265,6 +265,7 @@ pub fn snapshot() -> Snapshot {
         support: NetworkSupport::Unavailable(String::new()),
         unreachable: Vec::new(),
         failure: None,
+        direct_port_warnings: Vec::new(),
     };
     let networks = vec![ingress()];
     Snapshot { services: vec![web, db], pending: Vec::new(), tasks, nodes, networks, cluster, network_status }

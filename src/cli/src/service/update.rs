@@ -370,7 +370,7 @@ impl ListEdits {
                     list.push(port);
                 }
             }
-            list.sort_by_key(port_sort_key);
+            list.sort_by_cached_key(port_sort_key);
         });
         removed_labels.iter().for_each(|label| remove_options(spec, label));
         added().for_each(|port| port.store_options(spec));

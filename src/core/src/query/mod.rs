@@ -299,10 +299,17 @@ impl<'a> Query<'a> {
     pub fn tasks(&self) -> Vec<TaskView> {
         let effective: BTreeMap<ServiceId, RevisionId> =
             self.cluster.store.services().map(|s| (s.id, self.cluster.store.effective_revision(s))).collect();
-        self.cluster.store.tasks().map(|task| self.task_view(task, effective.get(&task.service).copied())).collect()
+        // A spec can be large, so copy it once for each revision and not for each task.
+        let mut texts: BTreeMap<(ServiceId, RevisionId), Option<Arc<str>>> = BTreeMap::new();
+        let view = |task: &Task| {
+            let copy = || self.cluster.store.revision(task.service, task.revision).map(|r| r.spec_json.as_str().into());
+            let spec_json = texts.entry((task.service, task.revision)).or_insert_with(copy).clone();
+            self.task_view(task, effective.get(&task.service).copied(), spec_json)
+        };
+        self.cluster.store.tasks().map(view).collect()
     }
 
-    fn task_view(&self, task: &Task, effective: Option<RevisionId>) -> TaskView {
+    fn task_view(&self, task: &Task, effective: Option<RevisionId>, spec_json: Option<Arc<str>>) -> TaskView {
         let spec = self.cluster.specs.get(task.revision).cloned();
         let desired_spec = effective.and_then(|id| self.cluster.specs.get(id));
         // A job's task from an earlier run is outdated even if the spec is equal. Only the leader
@@ -320,7 +327,7 @@ impl<'a> Query<'a> {
             index: self.cluster.store.index(&Key::Task(task.id)).unwrap_or_default(),
             status: self.cluster.store.status_of(task).cloned(),
             service_name: name.or_else(|| spec.as_ref().map(|s| s.name.clone())).unwrap_or_default(),
-            spec_json: self.cluster.store.revision(task.service, task.revision).map(|r| r.spec_json.clone()),
+            spec_json,
             spec,
             up_to_date,
             stale_reason: self.stale_reason(task),
@@ -411,6 +418,7 @@ impl<'a> Query<'a> {
             support: support.unwrap_or(NetworkSupport::Unavailable(String::new())),
             unreachable: self.routes.unreachable().iter().copied().filter(is_present).collect(),
             failure: self.routes.network_failure().map(str::to_owned),
+            direct_port_warnings: self.routes.direct_port_warnings(self.cluster),
         }
     }
 

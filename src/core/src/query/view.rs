@@ -94,8 +94,9 @@ pub struct TaskView {
     pub status: Option<TaskStatus>,
     /// The name of the task's service, or an empty string if it is unknown.
     pub service_name: String,
-    /// Docker's `ServiceSpec` of the task's revision, if its record is available.
-    pub spec_json: Option<String>,
+    /// Docker's `ServiceSpec` of the task's revision, if its record is available. The tasks of one
+    /// revision share it.
+    pub spec_json: Option<Arc<str>>,
     /// The parsed form of `spec_json`.
     pub spec: Option<Arc<ServiceSpec>>,
     /// True if the task matches the service's effective revision (Docker's `_up-to-date` filter).
@@ -192,6 +193,8 @@ pub struct NetworkStatusView {
     pub unreachable: Vec<NodeId>,
     /// Why the router cannot apply its table.
     pub failure: Option<String>,
+    /// A warning for each node that does not accept this node's connections to its direct ports.
+    pub direct_port_warnings: Vec<String>,
 }
 
 /// Statistics on this node's failure detection and replication.

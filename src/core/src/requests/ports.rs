@@ -1,12 +1,13 @@
 //! Validation and automatic assignment of published ports.
 
-use crate::cluster::Members;
+use crate::cluster::{Members, SpecCache};
 use crate::io::RequestError;
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::ServiceId;
+use peer_model::limits::MAX_CLUSTER_PORTS;
 use peer_model::service::Service;
 use peer_model::spec::{self, PublishMode, PublishedPort, ServiceSpec};
 use peer_store::Store;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The range from which published ports are assigned automatically. It is the same as Swarm's.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -34,10 +35,13 @@ pub fn assign_ports(
 ) -> Result<Vec<PublishedPort>, RequestError> {
     let others = || store.services().filter(|s| s.id != id);
     let mut ports = requested.to_vec();
-    let is_agent_port = |port: &&PublishedPort| {
-        let listens_on_port = |node: &NodeId| members.address(*node).is_some_and(|addr| addr.port() == port.published);
-        port.protocol == spec::Protocol::Udp && members.liveness().keys().any(listens_on_port)
-    };
+    if ports.is_empty() {
+        return Ok(ports);
+    }
+    let agent_addrs = members.liveness().into_keys().filter_map(|node| members.address(node));
+    let agent_ports: BTreeSet<u16> = agent_addrs.map(|addr| addr.port()).collect();
+    let is_agent_port =
+        |port: &&PublishedPort| port.protocol == spec::Protocol::Udp && agent_ports.contains(&port.published);
     if let Some(port) = ports.iter().find(is_agent_port) {
         return Err(RequestError::invalid_port(format!(
             "port {}/udp cannot be published: the agents use it for cluster traffic",
@@ -46,18 +50,22 @@ pub fn assign_ports(
     }
     // Skip ports that the service already has. If another node assigned the same port
     // concurrently, the service must remain updatable.
-    let already_published = |port: &&PublishedPort| {
-        previous.iter().any(|previous| {
-            (previous.protocol, previous.published, previous.mode) == (port.protocol, port.published, port.mode)
-        })
-    };
-    for port in ports.iter().filter(|p| p.published != 0 && !already_published(p)) {
-        let same = |p: &&PublishedPort| (p.protocol, p.published) == (port.protocol, port.published);
+    let already_published: BTreeSet<_> = previous.iter().map(|p| (p.protocol, p.published, p.mode)).collect();
+    let mut taken: BTreeMap<(spec::Protocol, u16), (&Service, PublishMode)> = BTreeMap::new();
+    for (service, port) in others().flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
+        let user = taken.entry((port.protocol, port.published)).or_insert((service, port.mode));
+        if user.1 == PublishMode::Host && port.mode == PublishMode::Ingress {
+            *user = (service, port.mode);
+        }
+    }
+    for port in
+        ports.iter().filter(|p| p.published != 0 && !already_published.contains(&(p.protocol, p.published, p.mode)))
+    {
         // Two services may both use a port in host mode. The scheduler keeps them on different
         // nodes.
-        let conflicts = |p: &&PublishedPort| p.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress;
-        let conflicting_mode = |s: &Service| s.ports.iter().filter(same).find(conflicts).map(|p| p.mode);
-        if let Some((other, mode)) = others().find_map(|s| Some((s, conflicting_mode(s)?))) {
+        if let Some(&(other, mode)) = taken.get(&(port.protocol, port.published))
+            && (mode == PublishMode::Ingress || port.mode == PublishMode::Ingress)
+        {
             return Err(RequestError::PortInUse {
                 port: port.published,
                 service: other.name.clone(),
@@ -66,17 +74,41 @@ pub fn assign_ports(
             });
         }
     }
-    let taken: BTreeSet<(spec::Protocol, u16)> =
-        others().flat_map(|s| &s.ports).map(|p| (p.protocol, p.published)).collect();
     let fixed: Vec<(spec::Protocol, u16)> = ports.iter().map(|p| (p.protocol, p.published)).collect();
     let mut chosen: BTreeSet<(spec::Protocol, u16)> = fixed.into_iter().collect();
     for port in ports.iter_mut().filter(|p| p.mode == PublishMode::Ingress && p.published == 0) {
         let same = |p: &&PublishedPort| p.mode == port.mode && p.protocol == port.protocol && p.target == port.target;
         let before = previous.iter().find(same).map(|p| p.published);
-        let free = |n: &u16| !taken.contains(&(port.protocol, *n)) && !chosen.contains(&(port.protocol, *n));
+        let free = |n: &u16| !taken.contains_key(&(port.protocol, *n)) && !chosen.contains(&(port.protocol, *n));
         let number = before.into_iter().chain(DYNAMIC_PORTS).find(free);
         port.published = number.ok_or(RequestError::NoFreePort)?;
         chosen.insert((port.protocol, port.published));
     }
     Ok(ports)
+}
+
+/// Rejects a service's new `ports` if they would raise the number of the cluster's ingress ports
+/// above its limit. A change that adds no port always passes.
+pub fn check_cluster_ports(
+    id: ServiceId,
+    spec: &ServiceSpec,
+    ports: &[PublishedPort],
+    store: &Store,
+    specs: &SpecCache,
+) -> Result<(), RequestError> {
+    let count = |spec: &ServiceSpec, ports: &[PublishedPort]| {
+        spec.port_groups(ports).iter().filter(|group| peer_routing::is_routed(group.first)).count()
+    };
+    let count_of = |service: &Service| specs.get(service.current).map_or(0, |spec| count(spec, &service.ports));
+    let own = count(spec, ports);
+    if own <= store.service(id).map_or(0, count_of) {
+        return Ok(());
+    }
+    let total = own + store.services().filter(|service| service.id != id).map(count_of).sum::<usize>();
+    if total > MAX_CLUSTER_PORTS {
+        return Err(RequestError::invalid_port(format!(
+            "the cluster would publish {total} separate ingress ports, more than the {MAX_CLUSTER_PORTS} allowed: remove ports, or use mode=host"
+        )));
+    }
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! Validation of the requests that change services.
 
-use super::ports::{assign_ports, check_ports};
+use super::ports::{assign_ports, check_cluster_ports, check_ports};
 use super::write::{Changes, ValidatedWrite};
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
@@ -8,11 +8,12 @@ use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::outbox::Outbox;
 use peer_model::ids::{ClusterId, ObjectId, ServiceId};
 use peer_model::image::ImageRef;
+use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::RolloutState;
 use peer_model::service::{Revision, Service};
-use peer_model::spec::{self, ServiceSpec};
+use peer_model::spec::{self, PublishedPort, ServiceSpec};
 use peer_model::time::{Now, WallTime};
 use peer_store::Store;
 use std::collections::BTreeSet;
@@ -49,7 +50,7 @@ impl<'a> ServiceValidator<'a> {
             return Err(RequestError::already_exists(ResourceKind::Service, &spec.name));
         }
         self.check_references(&spec, None)?;
-        let ports = assign_ports(id, &spec.ports, &[], self.store, self.members)?;
+        let ports = self.assign_ports(id, &spec, &[])?;
         // A removed service of the same name had the same id, and its last tasks may still need its
         // revisions. These revisions are recognized by their timestamps, so the new service must be
         // newer than all of them.
@@ -93,12 +94,16 @@ impl<'a> ServiceValidator<'a> {
             return Err(RequestError::invalid_field("Mode", "service mode change is not allowed"));
         }
         self.check_references(&spec, new_object)?;
-        service.ports = assign_ports(id, &spec.ports, &service.ports, self.store, self.members)?;
+        service.ports = self.assign_ports(id, &spec, &service.ports)?;
         service.updated = now.wall;
         let old = self.store.revision(id, effective);
         // Do not repeat warnings that were already reported for the previous spec.
-        let old_warnings = old.and_then(|r| spec::parse_with_warnings(&r.spec_json).ok()).map(|(_, warnings)| warnings);
-        warnings.retain(|warning| !old_warnings.iter().flatten().any(|old_warning| old_warning == warning));
+        if let Some(Ok((_, known))) =
+            old.filter(|_| !warnings.is_empty()).map(|r| spec::parse_with_warnings(&r.spec_json))
+        {
+            let known: BTreeSet<String> = known.into_iter().map(|warning| warning.message).collect();
+            warnings.retain(|warning| !known.contains(&warning.message));
+        }
         let auth = auth.or_else(|| old.and_then(|r| r.registry_auth.clone()));
         let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
         let paused_or_rolled_back = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
@@ -151,7 +156,7 @@ impl<'a> ServiceValidator<'a> {
             return Err(no_previous_spec(&service.name));
         };
         self.check_references(&spec, None)?;
-        service.ports = assign_ports(id, &spec.ports, &service.ports, self.store, self.members)?;
+        service.ports = self.assign_ports(id, &spec, &service.ports)?;
         service.previous = Some(effective);
         service.rolled_back = true;
         service.updated = now.wall;
@@ -229,8 +234,19 @@ impl<'a> ServiceValidator<'a> {
         users
     }
 
-    /// Checks that every object in the spec exists. `new_object` is an object that the same write
-    /// creates.
+    fn assign_ports(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        previous: &[PublishedPort],
+    ) -> Result<Vec<PublishedPort>, RequestError> {
+        let ports = assign_ports(id, &spec.ports, previous, self.store, self.members)?;
+        check_cluster_ports(id, spec, &ports, self.store, self.specs)?;
+        Ok(ports)
+    }
+
+    /// Checks that every object in the spec exists, and that the files are not too large together.
+    /// `new_object` is an object that the same write creates.
     fn check_references(&self, spec: &ServiceSpec, new_object: Option<ObjectId>) -> Result<(), RequestError> {
         for file in &spec.task.container.files {
             if new_object != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
@@ -240,6 +256,13 @@ impl<'a> ServiceValidator<'a> {
                     id: file.object,
                 });
             }
+        }
+        let files = spec.task.container.files.iter().filter_map(|file| self.store.object(file.kind, file.object));
+        let bytes: usize = files.map(|object| object.data.len()).sum();
+        if bytes > MAX_SERVICE_FILE_BYTES {
+            let reason =
+                format!("the secrets and configs have {bytes} bytes, more than the {MAX_SERVICE_FILE_BYTES} allowed");
+            return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec", reason));
         }
         for network in &spec.task.container.networks {
             if Resolver::new(self.cluster, self.store).network(network).is_none() {

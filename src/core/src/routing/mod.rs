@@ -59,6 +59,8 @@ pub struct Routes {
     has_unpublished_change: bool,
     /// The port conflicts that have already been logged.
     port_conflicts: PortConflicts,
+    /// See [`peer_routing::MeshEvent::DirectPortsBlocked`].
+    blocked_direct_ports: BTreeMap<NodeId, BTreeSet<u16>>,
 }
 
 impl Routes {
@@ -79,6 +81,7 @@ impl Routes {
             addresses_changed: false,
             has_unpublished_change: false,
             port_conflicts: BTreeMap::new(),
+            blocked_direct_ports: BTreeMap::new(),
         }
     }
 
@@ -146,14 +149,43 @@ impl Routes {
             self.node_changed(node, &cluster.store);
             if node_liveness(node, &cluster.members) == Liveness::Alive {
                 let name = cluster.store.hostname(node);
+                let port = cluster.members.address(node).map_or(0, |addr| addr.port());
                 outbox.warn(match old.contains(&node) {
                     true => format!("node {name} is reachable on the cluster network again"),
                     false => format!(
-                        "node {name} is unreachable on the cluster network, so its tasks receive no traffic from this node unless a service has no others: run `peer network check`"
+                        "node {name} is unreachable on the cluster network (UDP port {port}), so its tasks receive no traffic from this node unless a service has no others: run `peer network check`"
                     ),
                 });
             }
         }
+    }
+
+    /// Replaces the ports on which other nodes do not accept direct connections, and logs the new
+    /// entries.
+    pub fn set_blocked_direct_ports(
+        &mut self,
+        blocked: BTreeMap<NodeId, BTreeSet<u16>>,
+        cluster: &ClusterState,
+        outbox: &mut Outbox,
+    ) {
+        let old = self.direct_port_warnings(cluster);
+        self.blocked_direct_ports = blocked;
+        let new = self.direct_port_warnings(cluster).into_iter().filter(|warning| !old.contains(warning));
+        new.for_each(|warning| outbox.warn(warning));
+    }
+
+    /// Returns a warning for each live node that does not accept direct connections.
+    pub fn direct_port_warnings(&self, cluster: &ClusterState) -> Vec<String> {
+        let warning = |(node, ports): (&NodeId, &BTreeSet<u16>)| {
+            let ports: Vec<String> = ports.iter().map(|port| format!("{port}/tcp")).collect();
+            format!(
+                "node {} does not accept direct connections to {}, so this node reaches its replicas through the cluster network: allow the published ports between the nodes, or run `peer network settings --direct-ports off`",
+                cluster.store.hostname(*node),
+                ports.join(", ")
+            )
+        };
+        let is_alive = |node: NodeId| node_liveness(node, &cluster.members) == Liveness::Alive;
+        self.blocked_direct_ports.iter().filter(|(node, _)| is_alive(**node)).map(warning).collect()
     }
 
     /// Returns why the router cannot apply its table.
@@ -368,10 +400,11 @@ fn port_conflict_message(((protocol, port), later): (Port, ServiceId), first: Se
     )
 }
 
-/// Returns the port options from the service's current spec.
+/// Returns the options of the ports that do not use the defaults, from the service's current spec.
 fn port_options(service: &Service, cluster: &ClusterState) -> BTreeMap<Port, PortOptions> {
     let Some(spec) = cluster.specs.get(service.current) else { return BTreeMap::new() };
-    service.ports.iter().map(|port| ((port.protocol, port.published), spec.port_options(port))).collect()
+    let options = service.ports.iter().map(|port| ((port.protocol, port.published), spec.port_options(port)));
+    options.filter(|(_, options)| *options != PortOptions::default()).collect()
 }
 
 fn node_liveness(node: NodeId, members: &Members) -> Liveness {

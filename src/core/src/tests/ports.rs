@@ -138,3 +138,56 @@ fn blocked_port_is_logged_with_its_service() {
         ]
     );
 }
+
+/// Returns a spec that publishes these UDP ports. Each target is `shift` higher than its port.
+fn spec_with_ports(name: &str, numbers: std::ops::RangeInclusive<u16>, shift: u16) -> String {
+    let port = |n| format!(r#"{{"Protocol":"udp","TargetPort":{},"PublishedPort":{n}}}"#, n + shift);
+    let ports = numbers.map(port).collect::<Vec<_>>().join(",");
+    let fields = format!(r#"{{"Mode": {{"Replicated": {{"Replicas": 2}}}}, "EndpointSpec": {{"Ports": [{ports}]}}, "#);
+    SPEC.replace("web", name).replacen('{', &fields, 1)
+}
+
+#[test]
+fn large_range_is_one_route_and_its_tasks_share_the_spec() {
+    let mut node = SingleNode::new_leader();
+    node.request(Request::CreateService { spec_json: spec_with_ports("rtp", 10_000..=20_000, 0), auth: None }).unwrap();
+    node.advance(Duration::from_millis(100));
+    let table = node.core.routes.router_table();
+    assert_eq!((table.ports.len(), table.ranges[&(spec::Protocol::Udp, 10_000)]), (1, 20_000));
+    let texts: Vec<_> = node.core.query().tasks().into_iter().map(|view| view.spec_json.unwrap()).collect();
+    assert!(Arc::ptr_eq(&texts[0], &texts[1]));
+    let error = node.publish("other", "15000/udp/ingress").unwrap_err();
+    assert_eq!(error.code(), io::ErrorCode::PortInUse);
+}
+
+#[test]
+fn cluster_refuses_more_separate_ports_than_its_limit() {
+    let mut node = SingleNode::new_leader();
+    for (name, numbers) in [("a", 10_001..=11_024), ("b", 20_001..=21_024)] {
+        node.request(Request::CreateService { spec_json: spec_with_ports(name, numbers, 1), auth: None }).unwrap();
+    }
+    let error = node.publish("c", "80/tcp/ingress").unwrap_err().to_string();
+    assert!(error.contains("2049 separate ingress ports, more than the 2048 allowed"), "{error}");
+    node.publish("c", "80/tcp/host").unwrap();
+    let (id, spec_json) = (ServiceId::from_name(node.core.cluster.id, "a"), spec_with_ports("a", 10_002..=11_025, 1));
+    node.request(Request::UpdateService { id, version: None, spec_json, auth: None }).expect("it adds no port");
+}
+
+#[test]
+fn blocked_paths_are_reported_once_with_node_and_port() {
+    use peer_model::wire::message::{MemberEntry, MemberState};
+    let mut node = SingleNode::new_leader();
+    let (other, addr) = (NodeId::from_u128(2), "10.0.0.2:7474".parse().unwrap());
+    let entry = MemberEntry { node: other, addr, generation: 1, incarnation: 0, state: MemberState::Alive };
+    node.core.cluster.members.detector.handle_members(other, vec![entry], false, node.mono);
+    for _ in 0..2 {
+        node.handle(Event::Network(io::NetworkEvent::Unreachable([other].into())));
+        node.handle(Event::Mesh(MeshEvent::DirectPortsBlocked([(other, [80, 443].into())].into())));
+    }
+    let [tunnel, direct] = &node.warnings[..] else { panic!("{:?}", node.warnings) };
+    assert!(tunnel.starts_with(&format!("node {other} is unreachable on the cluster network (UDP port 7474)")));
+    assert!(direct.starts_with(&format!("node {other} does not accept direct connections to 80/tcp, 443/tcp")));
+    assert_eq!(node.core.query().network_status().direct_port_warnings, std::slice::from_ref(direct));
+    node.handle(Event::Mesh(MeshEvent::DirectPortsBlocked(BTreeMap::new())));
+    assert!(node.core.query().network_status().direct_port_warnings.is_empty());
+}

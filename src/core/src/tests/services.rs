@@ -172,3 +172,19 @@ fn new_credentials_alone_create_no_revision() {
     node.request(image).unwrap();
     assert_eq!(node.core.query().revisions(id).len(), 2);
 }
+
+#[test]
+fn service_with_too_many_bytes_of_configs_is_refused() {
+    let mut node = SingleNode::new_leader();
+    let (spec_json, data) = (r#"{"Name": "big"}"#.to_owned(), vec![0; 1_000_000]);
+    let id = node.request(Request::CreateObject { kind: ObjectKind::Config, spec_json, data }).unwrap().id;
+    let mut create = |count: usize| {
+        let config = |n| format!(r#"{{"ConfigID": "{id}", "ConfigName": "big", "File": {{"Name": "f{n}"}}}}"#);
+        let configs = (0..count).map(config).collect::<Vec<_>>().join(",");
+        let spec_json = SPEC.replace(r#""Image""#, &format!(r#""Configs": [{configs}], "Image""#));
+        node.request(Request::CreateService { spec_json, auth: None })
+    };
+    let error = create(17).unwrap_err().to_string();
+    assert!(error.contains("17000000 bytes, more than the 16777216 allowed"), "{error}");
+    create(16).unwrap();
+}

@@ -604,7 +604,10 @@ function renderServices() {
 
 const portsText = (service) =>
   service.ports
-    .map((p) => `*:${p.published}->${p.target}/${p.protocol}` + (p.mode === "host" ? " (host)" : ""))
+    .map((p) => {
+      const end = p.last ? `-${p.last}` : "";
+      return `*:${p.published}${end}->${p.target}${end}/${p.protocol}` + (p.mode === "host" ? " (host)" : "");
+    })
     .join(", ");
 // Replaces task ids in a message with task names.
 const withTaskNames = (text) =>

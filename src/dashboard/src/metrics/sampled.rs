@@ -103,12 +103,10 @@ pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
 
 /// Adds the traffic metrics of this node's published ports, by service, port and protocol.
 pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
+    let owners = &snapshot.port_owners();
     let per_port = |value: fn(&PortView) -> u64| {
         let row = move |port: &PortView| {
-            let owns = |s: &&ServiceView| {
-                s.service.ports.iter().any(|p| (p.protocol, p.published) == (port.protocol, port.port))
-            };
-            let service = snapshot.services.iter().find(owns).map_or("", |s| s.service.name.as_str());
+            let service = owners.get(&(port.protocol, port.port)).copied().unwrap_or_default();
             let protocol = port.protocol.as_str();
             (labels(&[("service", service), ("port", &port.port.to_string()), ("protocol", protocol)]), value(port))
         };

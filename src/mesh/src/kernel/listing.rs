@@ -36,8 +36,11 @@ impl Listing {
                     let Some(port) = port_of_chain(&chain) else { continue };
                     let Some(dnat) = expr.into_iter().find_map(Entry::known) else { continue };
                     let Statement::Dnat { addr: Address::Map { data } } = dnat;
-                    let targets = data.set.into_iter().map(|(_, target)| target.concat);
-                    listing.ports.insert(port, targets.map(|(ip, number)| SocketAddrV4::new(ip, number)).collect());
+                    let targets = data.set.into_iter().map(|(_, target)| match target {
+                        DnatTarget::Port(Concatenation { concat: (ip, number) }) => SocketAddrV4::new(ip, number),
+                        DnatTarget::Range(ip) => SocketAddrV4::new(ip, port.1),
+                    });
+                    listing.ports.insert(port, targets.collect());
                 }
             }
         }
@@ -107,7 +110,15 @@ enum Address {
 /// The target for each value of the round-robin counter.
 #[derive(Deserialize)]
 struct RoundRobin {
-    set: Vec<(IgnoredAny, Concatenation<(Ipv4Addr, u16)>)>,
+    set: Vec<(IgnoredAny, DnatTarget)>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum DnatTarget {
+    Port(Concatenation<(Ipv4Addr, u16)>),
+    /// The rule of a range changes only the address.
+    Range(Ipv4Addr),
 }
 
 /// The values of an expression such as `address . port`.

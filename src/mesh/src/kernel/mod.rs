@@ -1,10 +1,10 @@
 //! Kernel data plane, based on nftables DNAT and connection tracking (conntrack).
 //!
 //! The kernel forwards connections on a published port to local and remote replicas without
-//! involving this process. It reaches a remote replica through the ingress network. The userspace
-//! listener for the same port is always open, and handles the connections that the rules do not
-//! match. The rules remain when the agent exits. After a restart, the agent replaces them once it
-//! has a route table.
+//! involving this process. It reaches a remote replica through the ingress network. Except for a
+//! range, the userspace listener for the same port is always open, and handles the connections that
+//! the rules do not match. The rules remain when the agent exits. After a restart, the agent
+//! replaces them once it has a route table.
 //!
 //! Conntrack is used to uphold the mesh's invariants:
 //!
@@ -14,10 +14,12 @@
 //!
 //! Entries for a stopped replica or a failed node are deleted, so that clients do not hang on them.
 
+mod direct_probe;
 mod error;
 mod forward_rule;
 mod host;
 mod listing;
+mod ranges;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -25,6 +27,7 @@ mod view;
 
 use super::routing::RoutingState;
 use super::{DataPlane, MeshEventSender, MeshView, TunnelKind, TunnelOpener, UserspaceDataPlane};
+use direct_probe::DirectProbe;
 pub use error::AcquireError;
 use error::SyncError;
 use futures_util::future::BoxFuture;
@@ -39,14 +42,15 @@ use peer_model::spec::Protocol;
 use peer_routing::MeshEvent;
 use peer_routing::{Backend, BackendAddress, Port, RouteTable};
 use peer_runtime::clock::aligned_interval;
+use ranges::TargetIndex;
 pub use rules::RuleConfig;
-use rules::{Rules, Target};
+use rules::{HostState, Rules, Target};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -98,6 +102,7 @@ pub struct KernelDataPlane {
     drains: mpsc::UnboundedSender<(TaskId, bool)>,
     writer: Arc<RuleWriter>,
     backends_by_port: Arc<std::sync::Mutex<BackendsByPort>>,
+    target_index: watch::Receiver<TargetIndex>,
 }
 
 /// Current and recent backends of the rules, per port. Used to map addresses in rules and conntrack
@@ -142,11 +147,12 @@ impl KernelDataPlane {
         let previous_targets = previous_ports.flat_map(|(port, addrs)| addrs.iter().map(move |addr| (port.0, *addr)));
         let removed_targets = previous_targets.map(|target| (target, Instant::now())).collect();
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
-        let userspace = UserspaceDataPlane::start(bind, tunnels, event_sender, stop.clone());
+        let userspace = UserspaceDataPlane::start_with(bind, tunnels, event_sender, stop.clone(), true);
         let (tables, table_queue) = mpsc::unbounded_channel();
         let (drains, drain_queue) = mpsc::unbounded_channel();
         let writer = Arc::new(RuleWriter { config, lock: Mutex::new(Some(lock)) });
         let backends_by_port: Arc<std::sync::Mutex<BackendsByPort>> = Arc::default();
+        let (index_sender, target_index) = watch::channel(TargetIndex::default());
         let reconciler = Reconciler {
             backends_by_port: backends_by_port.clone(),
             userspace: userspace.routing().clone(),
@@ -160,6 +166,10 @@ impl KernelDataPlane {
             userspace_version: 0,
             userspace_ports: BTreeSet::new(),
             installed: Rules::default(),
+            target_index: index_sender,
+            userspace_blocked: BTreeMap::new(),
+            reported_blocked: BTreeMap::new(),
+            direct_probe: DirectProbe::default(),
             removed_targets,
             nodes_by_target_ip: BTreeMap::new(),
             may_have_stale_connects: true,
@@ -176,7 +186,7 @@ impl KernelDataPlane {
             draining: BTreeMap::new(),
         };
         tokio::spawn(reconciler.run(table_queue, drain_queue, userspace_events, stop));
-        Ok(Self { userspace, tables, drains, writer, backends_by_port })
+        Ok(Self { userspace, tables, drains, writer, backends_by_port, target_index })
     }
 }
 
@@ -203,9 +213,11 @@ impl DataPlane for KernelDataPlane {
             let entries = Netlink::open().and_then(|mut netlink| conntrack::list(&mut netlink, EntryFilter::All));
             (rules.ports, entries.unwrap_or_default())
         };
-        let (rules, entries) = tokio::task::block_in_place(read);
+        let (rules, mut entries) = tokio::task::block_in_place(read);
+        self.target_index.borrow().normalize(&mut entries);
+        let blocked_ranges = ranges::unreachable(&self.userspace.routing().table());
         let mut backends_by_port = self.backends_by_port.lock().unwrap_or_else(PoisonError::into_inner);
-        view::merge(self.userspace.view(), &mut backends_by_port, &rules, &entries)
+        view::merge(self.userspace.view(), &mut backends_by_port, &rules, &blocked_ranges, &entries)
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {
@@ -323,6 +335,13 @@ struct Reconciler {
     /// takes traffic from a port that another program owns.
     userspace_ports: BTreeSet<Port>,
     installed: Rules,
+    /// Maps conntrack entries to the targets in `installed` and `removed_targets`.
+    target_index: watch::Sender<TargetIndex>,
+    /// The ports that the userspace data plane cannot open.
+    userspace_blocked: BTreeMap<u16, String>,
+    /// The content of the last [`MeshEvent::PortsBlocked`].
+    reported_blocked: BTreeMap<u16, String>,
+    direct_probe: DirectProbe,
     /// Targets that were removed from the rules, with the time of removal. Each is kept while it
     /// has conntrack entries.
     removed_targets: BTreeMap<Target, Instant>,
@@ -394,9 +413,11 @@ impl Reconciler {
                     // poll took.
                     next_poll = Instant::now() + (started.elapsed() * 4).clamp(self.poll_interval(), MAX_POLL_INTERVAL);
                 }
+                () = self.direct_probe.changed() => self.avoid_blocked_peers().await,
                 _ = rule_check.tick() => {
                     tick = tick.wrapping_add(1);
                     self.check_rules(tick).await;
+                    self.probe_direct_ports();
                 }
             }
         }
@@ -417,6 +438,7 @@ impl Reconciler {
         self.record_remote_nodes();
         self.refresh_userspace_ports();
         self.install_rules().await;
+        self.report_blocked_ports().await;
         self.delete_dead_entries(&previous);
         if self.table.ports.keys().any(|(protocol, _)| *protocol == Protocol::Udp) {
             self.delete_stale_entries(false);
@@ -428,11 +450,12 @@ impl Reconciler {
         let targets = self.installed.targets().chain(self.removed_targets.keys().copied());
         let in_use: BTreeSet<Ipv4Addr> = targets.map(|(_, addr)| *addr.ip()).collect();
         self.nodes_by_target_ip.retain(|ip, _| in_use.contains(ip));
+        self.target_index.send_modify(|index| index.retain(&in_use));
         for backend in self.table.ports.values().flat_map(|backends| backends.iter()) {
             if let BackendAddress::Remote { ingress_ip, agent } = &backend.address {
                 let direct = rules::as_ipv4(agent).map(|addr| *addr.ip());
                 let direct = direct.filter(|ip| self.table.direct_peers.contains(ip));
-                self.nodes_by_target_ip.extend(direct.or(*ingress_ip).map(|ip| (ip, backend.node)));
+                self.nodes_by_target_ip.extend(direct.into_iter().chain(*ingress_ip).map(|ip| (ip, backend.node)));
             }
         }
     }
@@ -449,9 +472,10 @@ impl Reconciler {
                 self.refresh_userspace_ports();
                 self.install_rules().await;
             }
-            MeshEvent::PortsBlocked(_) => {
+            MeshEvent::PortsBlocked(ports) => {
+                self.userspace_blocked = ports;
                 self.refresh_userspace_ports();
-                let _ = self.events.send(event).await;
+                self.report_blocked_ports().await;
                 self.install_rules().await;
             }
             MeshEvent::Drained { task } => {
@@ -459,7 +483,46 @@ impl Reconciler {
                     draining.userspace_drained = true;
                 }
             }
+            MeshEvent::DirectPortsBlocked(_) => {}
         }
+    }
+
+    /// Sends [`MeshEvent::PortsBlocked`] if the blocked ports or ranges have changed.
+    async fn report_blocked_ports(&mut self) {
+        let mut blocked = self.userspace_blocked.clone();
+        blocked.extend(ranges::unreachable(&self.table).into_iter().map(|(port, reason)| (port.1, reason)));
+        if blocked != self.reported_blocked {
+            self.reported_blocked.clone_from(&blocked);
+            let _ = self.events.send(MeshEvent::PortsBlocked(blocked)).await;
+        }
+    }
+
+    /// Starts probes of the direct ports that have unanswered connection attempts or were blocked.
+    fn probe_direct_ports(&mut self) {
+        let has_peers = !self.table.direct_peers.is_empty();
+        let dump = has_peers.then(|| self.dump_entries(EntryFilter::Unreplied)).flatten();
+        let (table, entries) = (&self.table, dump.map(|dump| dump.entries).unwrap_or_default());
+        let is_direct = |addr: &SocketAddrV4| {
+            let port = (Protocol::Tcp, addr.port());
+            let mut backends = table.ports.get(&port).into_iter().flat_map(|backends| backends.iter());
+            table.direct_peers.contains(addr.ip()) && backends.any(|b| rules::direct_target(port, b) == Some(*addr))
+        };
+        let unanswered = entries.iter().filter(|entry| entry.state == ConnectionState::SynSent);
+        self.direct_probe.start(unanswered.map(|entry| entry.backend_addr), is_direct);
+    }
+
+    /// Routes to the peers with blocked direct ports through the ingress network, and reports them.
+    async fn avoid_blocked_peers(&mut self) {
+        self.install_rules().await;
+        // The waiting clients' next SYN then takes the new path.
+        self.delete_stale_entries(false);
+        let mut blocked: BTreeMap<NodeId, BTreeSet<u16>> = BTreeMap::new();
+        for addr in self.direct_probe.blocked() {
+            if let Some(node) = self.nodes_by_target_ip.get(addr.ip()) {
+                blocked.entry(*node).or_default().insert(addr.port());
+            }
+        }
+        let _ = self.events.send(MeshEvent::DirectPortsBlocked(blocked)).await;
     }
 
     /// Refreshes `userspace_ports` if both data planes have the same table version. Called after
@@ -480,8 +543,13 @@ impl Reconciler {
             return;
         }
         self.adopted = None;
-        let routes = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-        let rules = Rules::from_table(&self.table, &self.writer.config, &self.userspace_ports, &routes);
+        let host = HostState {
+            open_ports: self.userspace_ports.clone(),
+            host_ports: ranges::host_ports(&self.table.ranges),
+            blocked_peers: self.direct_probe.blocked_peers(),
+            routes: std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default(),
+        };
+        let rules = Rules::from_table(&self.table, &self.writer.config, host);
         if self.needs_rewrite || rules != self.installed {
             // Docker 20.10 inserts rules ahead of the mesh's rule whenever it creates a network.
             self.docker_rule_present &= self.generation == self.netlink.generation().ok();
@@ -504,6 +572,11 @@ impl Reconciler {
                 self.removed_targets.insert(target, Instant::now());
                 self.may_have_stale_connects = true;
             }
+            for (protocol, port) in rules.host_ports.difference(&self.installed.host_ports) {
+                let protocol = protocol.as_str();
+                tracing::info!("port {port}/{protocol} is in use on this node, so its published range skips it");
+            }
+            self.target_index.send_modify(|index| index.update(targets, rules.range_targets()));
             self.installed = rules;
             self.needs_rewrite = false;
             self.last_error.clear();
@@ -580,6 +653,8 @@ impl Reconciler {
         if !keep_adopted && (adoption_expired || self.needs_rewrite || rules_changed && !self.installed.is_empty()) {
             self.needs_rewrite = true;
             self.install_rules().await;
+        } else if ranges::host_ports(&self.installed.ranges) != self.installed.host_ports {
+            self.install_rules().await;
         }
         if self.installed.has_targets() {
             self.delete_stale_entries(tick.is_multiple_of(FULL_SCAN_TICKS));
@@ -653,10 +728,14 @@ impl Reconciler {
         }
     }
 
-    /// Dumps the matching conntrack entries. Logs the error and returns `None` on failure.
+    /// Dumps the matching conntrack entries, with the first port of a range in place of its other
+    /// ports. Logs the error and returns `None` on failure.
     fn dump_entries(&mut self, selector: EntryFilter) -> Option<ConntrackDump> {
         match tokio::task::block_in_place(|| conntrack::list(&mut self.netlink, selector)) {
-            Ok(entries) => Some(ConntrackDump { entries, is_atomic: self.netlink.last_dump_was_atomic() }),
+            Ok(mut entries) => {
+                self.target_index.borrow().normalize(&mut entries);
+                Some(ConntrackDump { entries, is_atomic: self.netlink.last_dump_was_atomic() })
+            }
             Err(error) => {
                 self.log_error_once(SyncError::Conntrack(error));
                 None
@@ -685,9 +764,9 @@ impl Reconciler {
     /// the unreplied conntrack entries, or is `None` if the dump failed.
     async fn report_applied(&mut self, entries: Option<&[ConntrackEntry]>) {
         let dump_succeeded = entries.is_some();
-        let is_stale = |entry: &&ConntrackEntry| {
-            entry.state == ConnectionState::SynSent && !self.installed.has_target(entry.target())
-        };
+        let targets: BTreeSet<Target> = self.installed.targets().collect();
+        let is_stale =
+            |entry: &&ConntrackEntry| entry.state == ConnectionState::SynSent && !targets.contains(&entry.target());
         let stale_connects: Vec<&ConntrackEntry> = entries.unwrap_or_default().iter().filter(is_stale).collect();
         self.may_have_stale_connects &= !dump_succeeded || !stale_connects.is_empty();
         if let Some(oldest) = self.pending_tables.first()

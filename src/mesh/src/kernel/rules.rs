@@ -5,9 +5,13 @@
 //! covers IPv4 only. IPv6 connections match no rule and reach the userspace listener on the same
 //! port.
 //!
+//! A range of ports has one chain too. It has no listener, so only the kernel forwards it.
+//!
 //! With *direct ports*, a connection to a remote replica goes to the same published port on that
 //! replica's node. That node recognizes the sender's address and selects one of its own replicas.
+//! A range never uses direct ports, because a program on that node may listen on one of its ports.
 
+use super::ranges;
 pub use peer_linux::conntrack::{MARK, Target};
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net};
 use peer_model::spec::{PortOptions, Protocol};
@@ -38,8 +42,14 @@ pub struct RuleConfig {
 pub struct Rules {
     /// The DNAT targets of each published port, in round-robin order.
     pub ports: BTreeMap<Port, Vec<SocketAddrV4>>,
+    /// See [`RouteTable::ranges`]. Each range is in `ports`, even if it has no target.
+    pub ranges: BTreeMap<Port, u16>,
+    /// The ports inside `ranges` that other programs use. They are not forwarded.
+    pub host_ports: BTreeSet<Port>,
     /// The local replica behind each ingress address and port.
     pub ingress_targets: BTreeMap<Target, SocketAddrV4>,
+    /// See [`RouteTable::ingress_ranges`].
+    pub ingress_ranges: BTreeMap<Target, u16>,
     /// See [`RouteTable::direct_peers`].
     pub direct_peers: BTreeSet<Ipv4Addr>,
     /// The ingress network and the internal networks.
@@ -86,16 +96,35 @@ pub fn as_ipv4(addr: &SocketAddr) -> Option<SocketAddrV4> {
     }
 }
 
+/// The state of this machine that the rules depend on.
+#[derive(Default)]
+pub struct HostState {
+    /// The ports that the userspace data plane could open. Only these get rules.
+    pub open_ports: BTreeSet<Port>,
+    /// See [`Rules::host_ports`].
+    pub host_ports: BTreeSet<Port>,
+    /// The direct peers that do not accept this node's connections.
+    pub blocked_peers: BTreeSet<Ipv4Addr>,
+    /// The content of `/proc/net/route`.
+    pub routes: String,
+}
+
 impl Rules {
-    /// Builds the rules for those ports of `table` that are in `open_ports`. `routes` is the
-    /// content of `/proc/net/route`.
-    pub fn from_table(table: &RouteTable, config: &RuleConfig, open_ports: &BTreeSet<Port>, routes: &str) -> Self {
-        // Ports with options need features that only the userspace listener has.
-        let has_default_options = |port: &Port| table.options(*port) == PortOptions::default();
-        let ports = table.ports.iter().filter(|(port, _)| open_ports.contains(port) && has_default_options(port));
-        let mut ports: BTreeMap<_, _> = ports
-            .filter_map(|(port, backends)| Some((*port, dnat_targets(*port, backends, &table.direct_peers)?)))
-            .collect();
+    /// Builds the rules for `table`.
+    pub fn from_table(table: &RouteTable, config: &RuleConfig, host: HostState) -> Self {
+        let HostState { open_ports, host_ports, blocked_peers, routes } = host;
+        let direct_peers = &*table.direct_peers - &blocked_peers;
+        let targets = |port: &Port, backends: &[Backend]| {
+            if table.ranges.contains_key(port) {
+                // No listener can take over, so use the replicas that the kernel can reach.
+                return Some(backends.iter().filter_map(dnat_target).collect());
+            }
+            // Ports with options need features that only the userspace listener has.
+            let can_forward = open_ports.contains(port) && table.options(*port) == PortOptions::default();
+            dnat_targets(*port, backends, &direct_peers).filter(|_| can_forward)
+        };
+        let mut ports: BTreeMap<Port, Vec<SocketAddrV4>> =
+            table.ports.iter().filter_map(|(port, backends)| Some((*port, targets(port, backends)?))).collect();
         for targets in ports.values_mut() {
             let count = targets.len().max(1);
             targets.rotate_left(config.round_robin_offset % count);
@@ -104,10 +133,13 @@ impl Rules {
         let local_addrs = table.local_targets.values().filter_map(as_ipv4);
         Self {
             ports,
+            ranges: table.ranges.clone(),
+            host_ports,
             ingress_targets: ingress_targets.collect(),
+            ingress_ranges: table.ingress_ranges.clone(),
             direct_peers: BTreeSet::clone(&table.direct_peers),
             subnets: table.subnets.clone(),
-            hairpin_subnets: local_addrs.filter_map(|addr| connected_subnet(*addr.ip(), routes)).collect(),
+            hairpin_subnets: local_addrs.filter_map(|addr| connected_subnet(*addr.ip(), &routes)).collect(),
         }
     }
 
@@ -119,7 +151,7 @@ impl Rules {
     /// Returns true if no table is needed. The ingress interface needs its filter even if nothing is
     /// forwarded.
     pub fn is_empty(&self) -> bool {
-        !self.has_targets() && self.subnets.ingress.is_none()
+        !self.has_targets() && self.ranges.is_empty() && self.subnets.ingress.is_none()
     }
 
     /// Returns all DNAT targets of published ports and ingress addresses.
@@ -128,9 +160,14 @@ impl Rules {
         port_targets.chain(self.ingress_targets.iter().map(|((protocol, _), addr)| (*protocol, *addr)))
     }
 
-    /// Returns true if the rules can forward a new connection to `target`.
-    pub fn has_target(&self, target: Target) -> bool {
-        self.targets().any(|candidate| candidate == target)
+    /// Returns the last port of each target that stands for a range.
+    pub fn range_targets(&self) -> ranges::RangeTargets {
+        let published = self.ranges.iter().flat_map(|(port, last)| {
+            self.ports.get(port).into_iter().flatten().map(move |addr| ((port.0, *addr), *last))
+        });
+        let ingress = self.ingress_ranges.iter();
+        let ingress = ingress.filter_map(|(from, last)| Some(((from.0, *self.ingress_targets.get(from)?), *last)));
+        published.chain(ingress).collect()
     }
 
     fn is_local(&self, ip: Ipv4Addr) -> bool {
@@ -163,10 +200,28 @@ impl Rules {
         writeln!(out, "}}")
     }
 
-    /// Writes the chain `published`, and one chain per port that selects a replica.
+    /// Returns the statements that select one of `targets` for a port or a range.
+    fn select_replica(&self, port: &Port, targets: &[SocketAddrV4]) -> Vec<String> {
+        let Some(last) = self.ranges.get(port) else {
+            return vec![set_mark(), round_robin(port.0, targets.iter().map(format_target))];
+        };
+        let host_ports: Vec<String> =
+            self.host_ports.range(*port..=(port.0, *last)).map(|port| port.1.to_string()).collect();
+        let skip = (!host_ports.is_empty()).then(|| format!("th dport {{ {} }} return", host_ports.join(", ")));
+        let forward = match targets {
+            // A dropped packet leaves no conntrack entry, which would keep a UDP flow away from the
+            // first replica.
+            [] => vec!["drop".to_owned()],
+            _ => vec![set_mark(), round_robin(port.0, targets.iter().map(|addr| addr.ip().to_string()))],
+        };
+        skip.into_iter().chain(forward).collect()
+    }
+
+    /// Writes the chain `published`, and one chain per port or range that selects a replica.
     fn write_published_ports(&self, out: &mut String, config: &RuleConfig) -> std::fmt::Result {
         let chain = |port: &Port| format!("{}_{}", port.0.as_str(), port.1);
-        let ports = self.ports.keys().map(|port| format!("{} : goto {}", format_port(port), chain(port)));
+        let ports = self.ports.keys().filter(|port| !self.ranges.contains_key(port));
+        let ports = ports.map(|port| format!("{} : goto {}", format_port(port), chain(port)));
         write_collection(out, "map published_ports", "inet_proto . inet_service : verdict", ports)?;
         for (port, targets) in &self.ports {
             // A bridge does not send a packet back through the port on which it arrived. So
@@ -174,7 +229,7 @@ impl Rules {
             let local_ips = targets.iter().map(SocketAddrV4::ip).filter(|ip| self.is_local(**ip));
             let local_ips: Vec<String> = local_ips.map(Ipv4Addr::to_string).collect();
             let skip = (!local_ips.is_empty()).then(|| format!("ip saddr {{ {} }} return", local_ips.join(", ")));
-            write_chain(out, &chain(port), skip.into_iter().chain([set_mark(), round_robin(port.0, targets)]))?;
+            write_chain(out, &chain(port), skip.into_iter().chain(self.select_replica(port, targets)))?;
         }
         let direct = self.write_direct_ports(out)?;
         let other_address = config.publish_on.map(|address| format!("ip daddr != {address} return"));
@@ -185,7 +240,10 @@ impl Rules {
             "ip daddr 127.0.0.0/8 return",
             "meta l4proto . th dport vmap @published_ports",
         ];
-        write_chain(out, "published", direct.into_iter().chain(other_address.as_deref()).chain(rules))
+        let ranges =
+            self.ranges.iter().map(|(port, last)| format!("{} goto {}", match_range(port, *last), chain(port)));
+        let rules = rules.map(str::to_owned).into_iter().chain(ranges);
+        write_chain(out, "published", direct.map(str::to_owned).into_iter().chain(other_address).chain(rules))
     }
 
     /// Writes one chain per port that selects a local replica, and returns the rule that passes the
@@ -197,11 +255,11 @@ impl Rules {
         }
         write_collection(out, "set direct_peers", "ipv4_addr", self.direct_peers.iter().map(Ipv4Addr::to_string))?;
         let mut verdicts = Vec::new();
-        for (port, targets) in &self.ports {
+        for (port, targets) in self.ports.iter().filter(|(port, _)| !self.ranges.contains_key(port)) {
             let local: Vec<SocketAddrV4> = targets.iter().copied().filter(|addr| self.is_local(*addr.ip())).collect();
             if !local.is_empty() {
                 let chain = format!("direct_{}_{}", port.0.as_str(), port.1);
-                write_chain(out, &chain, [set_mark(), round_robin(port.0, &local)])?;
+                write_chain(out, &chain, self.select_replica(port, &local))?;
                 verdicts.push(format!("{} : goto {chain}", format_port(port)));
             }
         }
@@ -220,7 +278,11 @@ impl Rules {
         write_collection(out, "map ingress_targets", &format!("{KEY_TYPE} : ipv4_addr . inet_service"), targets)?;
         let rules =
             [format!("{KEY} != @{INGRESS_PORTS} return"), set_mark(), format!("dnat to {KEY} map @ingress_targets")];
-        write_chain(out, "ingress", rules)
+        let range = |(from, last): (&Target, &u16)| {
+            let (ports, to) = (match_range(&(from.0, from.1.port()), *last), self.ingress_targets.get(from)?);
+            Some(format!("ip daddr {} {ports} {} dnat to {}", from.1.ip(), set_mark(), to.ip()))
+        };
+        write_chain(out, "ingress", self.ingress_ranges.iter().filter_map(range).chain(rules))
     }
 
     /// Writes the base chains that pass new connections to `published` and `ingress`.
@@ -306,7 +368,10 @@ pub fn sample() -> Rules {
     let subnet = Ipv4Net::from(*addr.ip());
     Rules {
         ports: BTreeMap::from([((Protocol::Tcp, 80), vec![addr, addr]), ((Protocol::Udp, 80), vec![addr])]),
+        ranges: BTreeMap::from([((Protocol::Udp, 80), 400)]),
+        host_ports: BTreeSet::from([(Protocol::Udp, 123)]),
         ingress_targets: BTreeMap::from([((Protocol::Tcp, addr), addr)]),
+        ingress_ranges: BTreeMap::from([((Protocol::Tcp, addr), 400)]),
         direct_peers: BTreeSet::from([Ipv4Addr::new(192, 0, 2, 2)]),
         subnets: Subnets { ingress: Some(subnet), internal: BTreeSet::from([subnet]) },
         hairpin_subnets: BTreeSet::from([subnet]),
@@ -314,11 +379,14 @@ pub fn sample() -> Rules {
 }
 
 /// Returns the statement that translates each new connection to the next of `targets`.
-fn round_robin(protocol: Protocol, targets: &[SocketAddrV4]) -> String {
-    let slots: Vec<String> =
-        targets.iter().enumerate().map(|(n, addr)| format!("{n} : {}", format_target(addr))).collect();
-    let (count, slots) = (targets.len(), slots.join(", "));
+fn round_robin(protocol: Protocol, targets: impl Iterator<Item = String>) -> String {
+    let slots: Vec<String> = targets.enumerate().map(|(n, target)| format!("{n} : {target}")).collect();
+    let (count, slots) = (slots.len(), slots.join(", "));
     format!("meta l4proto {} dnat to numgen inc mod {count} map {{ {slots} }}", protocol.as_str())
+}
+
+fn match_range(first: &Port, last: u16) -> String {
+    format!("{} dport {}-{last}", first.0.as_str(), first.1)
 }
 
 fn format_port(port: &Port) -> String {
@@ -436,14 +504,13 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
             },
             ..RouteTable::default()
         };
-        let rules = Rules::from_table(&table, &config(), &BTreeSet::from([WEB, DNS]), ROUTES);
+        let host = HostState { open_ports: [WEB, DNS].into(), routes: ROUTES.to_owned(), ..HostState::default() };
+        let rules = Rules::from_table(&table, &config(), host);
+        let has_target = |target| rules.targets().any(|candidate| candidate == target);
         let parse_addr = |text: &str| text.parse().unwrap();
-        assert!(rules.has_target((Protocol::Tcp, parse_addr("10.192.0.3:80"))));
-        assert!(
-            !rules.has_target((Protocol::Udp, parse_addr("10.192.0.3:80"))),
-            "a target is specific to its protocol"
-        );
-        assert!(!rules.has_target((Protocol::Tcp, parse_addr("10.192.0.3:81"))));
+        assert!(has_target((Protocol::Tcp, parse_addr("10.192.0.3:80"))));
+        assert!(!has_target((Protocol::Udp, parse_addr("10.192.0.3:80"))), "a target is specific to its protocol");
+        assert!(!has_target((Protocol::Tcp, parse_addr("10.192.0.3:81"))));
         assert_eq!(rules.render(&config()), include_str!("rules.nft"));
         // `rules.json` is the output of nft 1.0.6, with line breaks added, for:
         // unshare -n sh -c 'nft -f rules.nft && nft -j list table ip peer'

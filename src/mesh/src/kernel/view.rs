@@ -22,6 +22,7 @@ pub fn merge(
     mut view: MeshView,
     backends_by_port: &mut BackendsByPort,
     rules: &BTreeMap<Port, BTreeSet<SocketAddrV4>>,
+    blocked_ranges: &BTreeMap<Port, String>,
     entries: &[ConntrackEntry],
 ) -> MeshView {
     view.plane = "kernel";
@@ -33,6 +34,10 @@ pub fn merge(
     }
     for port in &mut view.ports {
         let key = (port.protocol, port.port);
+        if port.last_port.is_some() {
+            port.path = "kernel";
+            port.blocked = blocked_ranges.get(&key).cloned();
+        }
         let Some(targets) = rules.get(&key) else { continue };
         port.path = "kernel";
         let Some(backends) = backends_by_port.get_mut(&key) else { continue };

@@ -13,9 +13,11 @@ mod edit;
 mod json_cursor;
 mod parse;
 mod placement;
+mod port_groups;
 mod port_options;
 mod references;
 mod security;
+mod size;
 mod storage;
 pub mod template;
 pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect};
@@ -27,6 +29,7 @@ pub use docker_socket::DOCKER_SOCKET_LABEL;
 pub use edit::{is_unnamed, with_image, with_name, with_replaced_file_refs, with_replicas};
 pub use parse::{SpecError, parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
+pub use port_groups::{PortGroup, group_ports};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use references::{HOST_NETWORK, target_path};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
@@ -532,6 +535,11 @@ impl ServiceSpec {
     /// Returns the mesh options of `port`, whether or not its number has been assigned.
     pub fn port_options(&self, port: &PublishedPort) -> PortOptions {
         PortOptions::from_labels(&self.labels, port)
+    }
+
+    /// Groups `ports`, which are this spec's ports with or without their assigned numbers.
+    pub fn port_groups<'a>(&self, ports: &'a [PublishedPort]) -> Vec<PortGroup<'a>> {
+        group_ports(ports, |port| self.port_options(port) != PortOptions::default())
     }
 
     /// Iterates over the host-mode ports, which the container binds itself. Ingress ports can

@@ -12,13 +12,14 @@ use super::docker_socket::keeps_engine_socket;
 use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
 use super::references::parse_network_refs;
+use super::size;
 use super::storage::check_storage;
 use super::{
     DEFAULT_REPLICAS, EndpointMode, FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol,
     PublishMode, PublishedPort, Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use crate::generic_resources::{self, GenericResources};
-use crate::limits::{MAX_REPLICAS, MAX_SPEC_BYTES};
+use crate::limits::{MAX_JOB_COMPLETIONS, MAX_REPLICAS, MAX_SPEC_BYTES};
 use peer_api_types::{Warning, WarningCode};
 use std::collections::BTreeSet;
 
@@ -64,8 +65,11 @@ pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<Warning>), Sp
     if !value.is_object() {
         return Err(spec_error("expected an object".to_owned()));
     }
-    let mut warnings = Vec::new();
-    let spec = parse_service(&JsonCursor::root(&value), &mut warnings)?;
+    let (root, mut warnings) = (JsonCursor::root(&value), Vec::new());
+    size::check_lists(&root)?;
+    let template_steps = size::check_templates(&root)?;
+    let spec = parse_service(&root, &mut warnings)?;
+    size::check_totals(&spec, json.len(), template_steps)?;
     Ok((spec, warnings))
 }
 
@@ -183,18 +187,23 @@ fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
     if let [(first, _), (second, _), ..] = &given[..] {
         return Err(field.error(format!("both {first} and {second} are set: expected only one")));
     }
-    // MAX_REPLICAS fits in a u32.
-    let count = |field: JsonCursor<'_>| -> Result<Option<u32>, SpecError> {
-        Ok(field.optional_count(MAX_REPLICAS)?.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))
+    // Both limits fit in a u32.
+    let count = |field: JsonCursor<'_>, max: u64| -> Result<Option<u32>, SpecError> {
+        Ok(field.optional_count(max)?.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))
     };
     Ok(match given.pop() {
         Some(("Global", _)) => Mode::Global,
         Some(("GlobalJob", _)) => Mode::GlobalJob,
         Some(("ReplicatedJob", job)) => {
-            let concurrent = count(job.field("MaxConcurrent")?)?.unwrap_or(DEFAULT_REPLICAS);
-            Mode::ReplicatedJob { concurrent, total: count(job.field("TotalCompletions")?)?.unwrap_or(concurrent) }
+            let concurrent = count(job.field("MaxConcurrent")?, MAX_REPLICAS)?.unwrap_or(DEFAULT_REPLICAS);
+            Mode::ReplicatedJob {
+                concurrent,
+                total: count(job.field("TotalCompletions")?, MAX_JOB_COMPLETIONS)?.unwrap_or(concurrent),
+            }
         }
-        Some((_, replicated)) => Mode::Replicated(count(replicated.field("Replicas")?)?.unwrap_or(DEFAULT_REPLICAS)),
+        Some((_, replicated)) => {
+            Mode::Replicated(count(replicated.field("Replicas")?, MAX_REPLICAS)?.unwrap_or(DEFAULT_REPLICAS))
+        }
         None => Mode::Replicated(DEFAULT_REPLICAS),
     })
 }

@@ -10,6 +10,7 @@
 use super::{PublishMode, PublishedPort};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Bound;
 
 /// Prefix of the labels that hold port options.
 pub const LABEL_PREFIX: &str = "peer.port.";
@@ -153,7 +154,8 @@ impl PortOptions {
     /// Returns the options of `port` from a service's labels. An invalid label gives the defaults,
     /// but the spec parser rejects such labels.
     pub fn from_labels(labels: &BTreeMap<String, String>, port: &PublishedPort) -> Self {
-        if !labels.keys().any(|label| label.starts_with(LABEL_PREFIX)) {
+        let mut candidates = labels.range::<str, _>((Bound::Included(LABEL_PREFIX), Bound::Unbounded));
+        if !candidates.next().is_some_and(|(label, _)| label.starts_with(LABEL_PREFIX)) {
             return Self::default();
         }
         let by_number = labels.get(&Self::label_key(port.published, port.target));

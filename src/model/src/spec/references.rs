@@ -2,6 +2,7 @@
 
 use super::SpecError;
 use super::json_cursor::{JsonCursor, quoted};
+use crate::limits::MAX_SERVICE_FILES;
 use crate::object::{FileRef, NetworkRef, ObjectKind};
 use std::collections::BTreeSet;
 
@@ -9,10 +10,6 @@ use std::collections::BTreeSet;
 const SECRETS_DIR: &str = "/run/secrets";
 /// Default file mode: readable by all users.
 const DEFAULT_MODE: u64 = 0o444;
-/// Maximum number of secrets and configs of one service.
-const MAX_FILES: usize = 200;
-/// Maximum number of networks of one service.
-const MAX_NETWORKS: usize = 50;
 /// Docker's name for the host network. It is also used as that network's id.
 pub const HOST_NETWORK: &str = "host";
 
@@ -29,8 +26,8 @@ pub(super) fn parse_file_refs(container: &JsonCursor<'_>) -> Result<Vec<FileRef>
             }
             files.push(file);
         }
-        if files.len() > MAX_FILES {
-            return Err(list.error(format!("more than the {MAX_FILES} secrets and configs allowed")));
+        if files.len() > MAX_SERVICE_FILES {
+            return Err(list.error(format!("more than the {MAX_SERVICE_FILES} secrets and configs allowed")));
         }
     }
     Ok(files)
@@ -118,9 +115,6 @@ pub(super) fn parse_network_refs(field: &JsonCursor<'_>) -> Result<Option<Vec<Ne
         } else if networks.iter().all(|known| known.target != text) {
             networks.push(NetworkRef { target: text.to_owned(), aliases: item.field("Aliases")?.non_empty_texts()? });
         }
-    }
-    if networks.len() > MAX_NETWORKS {
-        return Err(field.error(format!("more than the {MAX_NETWORKS} allowed")));
     }
     if on_host {
         return match networks.first() {

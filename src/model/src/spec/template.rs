@@ -9,6 +9,7 @@
 
 use super::json_cursor::quoted;
 use crate::ids::{NodeId, ServiceId, TaskId};
+use crate::limits::{MAX_SPEC_BYTES, MAX_TEMPLATE_STEPS};
 use crate::task::Slot;
 pub use go_template::CustomError;
 use go_template::{ParseError, RenderContext, RenderError, Template};
@@ -89,6 +90,7 @@ pub fn expand(text: &str, context: &TemplateContext) -> Result<String, TemplateE
         return Ok(text.to_owned());
     }
     parse_and_check_fields(text, SPEC_FUNCTIONS)?
+        .with_max_steps(MAX_TEMPLATE_STEPS)
         .render(&RenderContext { root: &context.to_json(), missing_text: "", strict: false, call: &call_spec_function })
         .map_err(TemplateError::Render)
 }
@@ -99,6 +101,7 @@ pub fn check(text: &str) -> Result<(), TemplateError> {
         return Ok(());
     }
     parse_and_check_fields(text, SPEC_FUNCTIONS)?
+        .with_max_steps(MAX_TEMPLATE_STEPS)
         .check_all_branches(&RenderContext {
             root: &sample_data(),
             missing_text: "",
@@ -106,6 +109,37 @@ pub fn check(text: &str) -> Result<(), TemplateError> {
             call: &call_spec_function,
         })
         .map_err(TemplateError::Render)
+}
+
+/// Adds up the steps that [`expand`] takes for the fields of one task.
+pub(super) struct StepCounter {
+    /// Sample data with the service's real labels, over which a template can loop.
+    root: Value,
+    /// The cost of building the data, which [`expand`] does for each template.
+    context_steps: usize,
+    steps: usize,
+}
+
+impl StepCounter {
+    /// Creates a counter for a service with these labels.
+    pub fn new(labels: &BTreeMap<String, String>) -> Self {
+        let mut root = sample_data();
+        root["Service"]["Labels"] = json!(labels);
+        let label_steps: usize = labels.iter().map(|(key, value)| 1 + (key.len() + value.len()) / 64).sum();
+        Self { root, context_steps: STRING_FIELDS.len() + MAP_FIELDS.len() + label_steps, steps: 0 }
+    }
+
+    /// Adds the steps of one field. [`check`] reports invalid templates, so they add nothing.
+    pub fn add(&mut self, text: &str) {
+        let Some(Ok(template)) = text.contains("{{").then(|| Template::parse(text, SPEC_FUNCTIONS)) else { return };
+        let data = RenderContext { root: &self.root, missing_text: "", strict: false, call: &call_spec_function };
+        self.steps += self.context_steps + template.with_max_steps(MAX_TEMPLATE_STEPS).count_steps(&data);
+    }
+
+    /// Returns the sum so far.
+    pub fn steps(&self) -> usize {
+        self.steps
+    }
 }
 
 /// Expands the templates in the content of a secret or config.
@@ -144,6 +178,11 @@ fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, Custom
 
 fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Result<Value, CustomError>> {
     match (name, args) {
+        ("join", [Value::String(separator), parts @ ..])
+            if separator.len().saturating_mul(parts.len()) > MAX_SPEC_BYTES =>
+        {
+            Some(Err(format!("the output exceeds the limit of {MAX_SPEC_BYTES} bytes").into()))
+        }
         ("join", [Value::String(separator), parts @ ..]) => {
             let parts: Option<Vec<&str>> = parts.iter().map(Value::as_str).collect();
             Some(

@@ -4,7 +4,9 @@
 //! LAN, and one that stands for the rest of the ingress network. The tests need root, `ip`,
 //! `unshare`, `nsenter`, `nft` and `iptables`. Without them, they print a notice and are skipped.
 
+mod direct_ports;
 mod ingress;
+mod ranges;
 
 use super::*;
 use crate::{ReplicaState, TunnelFuture};

@@ -1,0 +1,81 @@
+//! Grouping of published ports into ranges.
+//!
+//! Docker's API lists every port of a range separately. The routing mesh treats a long run of ports
+//! as one range, so that its cost does not depend on its length.
+
+use super::{PublishMode, PublishedPort};
+use crate::limits::MAX_PROXIED_RANGE;
+
+/// One published port, or a range of more than [`MAX_PROXIED_RANGE`] consecutive ingress ports.
+///
+/// Each port of a range has the same number as its target, because nftables cannot shift a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortGroup<'a> {
+    /// The port, or the lowest port of the range.
+    pub first: &'a PublishedPort,
+    /// The highest port number, if this is a range.
+    pub last: Option<u16>,
+}
+
+/// Returns the single ports in their original order, followed by the ranges. A port for which
+/// `has_options` returns true needs the agent's proxy, so it is never part of a range.
+pub fn group_ports(ports: &[PublishedPort], has_options: impl Fn(&PublishedPort) -> bool) -> Vec<PortGroup<'_>> {
+    let can_join_range = |port: &&PublishedPort| {
+        port.mode == PublishMode::Ingress && port.published == port.target && !has_options(port)
+    };
+    let mut candidates: Vec<&PublishedPort> = ports.iter().filter(can_join_range).collect();
+    candidates.sort_by_key(|port| (port.protocol, port.published));
+    let ranges: Vec<PortGroup<'_>> = candidates
+        .chunk_by(|a, b| a.protocol == b.protocol && a.published.checked_add(1) == Some(b.published))
+        .filter(|run| run.len() > MAX_PROXIED_RANGE)
+        .map(|run| PortGroup { first: run[0], last: run.last().map(|port| port.published) })
+        .collect();
+    let is_single = |port: &&PublishedPort| !ranges.iter().any(|range| range.contains(port));
+    let singles = ports.iter().filter(is_single).map(|first| PortGroup { first, last: None });
+    singles.chain(ranges.iter().copied()).collect()
+}
+
+impl PortGroup<'_> {
+    fn contains(&self, port: &PublishedPort) -> bool {
+        let numbers = self.first.published..=self.last.unwrap_or(self.first.published);
+        port.protocol == self.first.protocol && numbers.contains(&port.published)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec::Protocol;
+
+    fn port(number: u16) -> PublishedPort {
+        let (name, mode) = (String::new(), PublishMode::Ingress);
+        PublishedPort { name, protocol: Protocol::Udp, target: number, published: number, mode }
+    }
+
+    fn groups(ports: &[PublishedPort], with_options: u16) -> Vec<(u16, Option<u16>)> {
+        let groups = group_ports(ports, |port| port.published == with_options);
+        groups.iter().map(|group| (group.first.published, group.last)).collect()
+    }
+
+    #[test]
+    fn long_run_becomes_range_in_any_order() {
+        let mut ports: Vec<_> = (60_000..=65_535).rev().chain([80]).map(port).collect();
+        ports.push(PublishedPort { protocol: Protocol::Tcp, ..port(60_001) });
+        assert_eq!(groups(&ports, 0), [(80, None), (60_001, None), (60_000, Some(65_535))]);
+    }
+
+    #[test]
+    fn port_with_options_splits_range() {
+        let ports: Vec<_> = (1_000..2_000).map(port).collect();
+        assert_eq!(groups(&ports, 1_500), [(1_500, None), (1_000, Some(1_499)), (1_501, Some(1_999))]);
+    }
+
+    #[test]
+    fn short_shifted_and_host_mode_runs_stay_single_ports() {
+        let count = |ports: Vec<PublishedPort>| groups(&ports, 0).len();
+        assert_eq!(count((1..=256).map(port).collect()), 256);
+        assert_eq!(count((1..=257).map(port).collect()), 1);
+        assert_eq!(count((1..=300).map(|n| PublishedPort { target: n + 1, ..port(n) }).collect()), 300);
+        assert_eq!(count((1..=300).map(|n| PublishedPort { mode: PublishMode::Host, ..port(n) }).collect()), 300);
+    }
+}
