@@ -18,6 +18,14 @@ fn simulator_detects_every_injected_bug() {
         "duplicate-address: N1",
         "confirms-before-network-applied: N2",
         "dns-ignores-networks: N3",
+        "ignores-volume-binding: V1",
+        "starts-before-binding-committed: V1",
+        "moves-stale-volume-copy: V1",
+        "shares-volume-with-stopping-task: V2",
+        "provisional-ignores-state: R1",
+        "no-provisional-replicas: R2",
+        "no-adoption: R3",
+        "rebalances-to-unstable-node: B2",
     ] {
         assert!(stdout.contains(expected), "{expected}: {stdout}");
     }

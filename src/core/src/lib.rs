@@ -278,8 +278,9 @@ impl Core {
         step.responses.into_iter().for_each(|(node, response)| self.deliver(node, response, now));
         progressed |=
             self.provisional.step(&mut self.cluster, self.changes.count(), &mut self.rng, &mut self.outbox, now);
-        if self.local.sync_deadline().is_some_and(|at| at <= now.mono || self.is_synchronized || self.leader.is_ready())
-        {
+        let is_current =
+            || self.is_synchronized || self.leader.is_ready() || self.cluster.members.others().next().is_none();
+        if self.local.sync_deadline().is_some_and(|at| at <= now.mono || is_current()) {
             self.local.end_sync_wait(&self.cluster.store, &mut self.cluster.specs, &mut self.outbox, now);
         }
         let Self { cluster, outbox, routes, deregistrations, local, pending_writes, .. } = self;

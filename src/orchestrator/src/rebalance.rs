@@ -52,22 +52,24 @@ pub(super) fn rebalance_automatically(
     now: MonoTime,
     changes: &mut Vec<Change>,
 ) {
-    if !soft_state.take_rebalance_check(input.rebalance_delay, now) || input.rebalance_policy == RebalancePolicy::Off {
+    if !soft_state.take_rebalance_check(input, now) || input.rebalance_policy == RebalancePolicy::Off {
         return;
     }
     for (id, state) in &input.services {
         // A service that is not idle has changed in this plan, so `state` is outdated.
-        let is_candidate = state.moves.is_empty()
-            && soft_state.idle_until(*id, now).is_some()
-            && !soft_state.was_rebalanced_recently(*id);
+        let is_candidate =
+            state.moves.is_empty() && soft_state.idle_until(*id, now).is_some() && soft_state.may_rebalance(*id, now);
         let Some(distribution) = is_candidate.then(|| Distribution::of(state, input).ok()).flatten() else { continue };
         let is_covered = input.rebalance_policy == RebalancePolicy::Even || distribution.tasks.len() == 1;
         if !is_covered || !distribution.spec.is_stateless() {
             continue;
         }
-        let moves = distribution.plan_moves(scheduler, |node| soft_state.is_stable(node, input.rebalance_delay, now));
+        let failing_nodes = distribution.failing_nodes.clone();
+        let is_allowed =
+            |node| soft_state.is_stable(node, input.rebalance_delay, now) && !failing_nodes.contains(&node);
+        let moves = distribution.plan_moves(scheduler, is_allowed);
         if !moves.is_empty() {
-            soft_state.record_rebalance(*id, now);
+            soft_state.record_rebalance(*id, &moves, input.rebalance_delay, now);
             changes.push(Change::PutRebalance(Rebalance { service: *id, moves, is_automatic: true }));
         }
     }
@@ -122,7 +124,7 @@ impl<'a> Distribution<'a> {
     /// the distribution strictly more even. No task moves twice. Updates the reservations.
     fn plan_moves(mut self, scheduler: &mut Scheduler, is_allowed: impl Fn(NodeId) -> bool) -> Moves {
         // The scheduler selects a node with failures only if there is no other.
-        let is_excluded = |node: &NodeId| !is_allowed(*node) || self.failing_nodes.contains(node);
+        let is_excluded = |node: &NodeId| !is_allowed(*node);
         let excluded: BTreeMap<NodeId, u32> = self.nodes.keys().copied().filter(is_excluded).map(|n| (n, 1)).collect();
         let request =
             PlacementRequest { service: self.service, spec: self.spec, recent_failures: &excluded, replaces: None };
@@ -170,13 +172,13 @@ impl ServiceReconciler<'_> {
             let Some(task) = self.tasks.get(*id).filter(|task| task.desired.is_live()) else { return false };
             let has_failed = |successor: &Task| {
                 let failed = self.tasks.status(successor.id).is_some_and(|status| status.ever_failed());
-                successor.replaces == Some(*id) && successor.node.is_none_or(|node| node == *target && failed)
+                successor.replaces == Some(*id) && (successor.node.is_none() || failed)
             };
             let is_available = |node: &NodeInfo| node.is_available() && !self.is_lost(node.id, soft_state);
             !self.is_outdated(task)
                 && self.is_serving(task)
                 && self.nodes.get(target).is_some_and(is_available)
-                && !self.tasks.all().any(has_failed)
+                && !self.tasks.live().any(has_failed)
         };
         let is_movable = !is_updating && !spec.has_local_data();
         self.moves =

@@ -8,6 +8,7 @@ use super::{ENGINE_GRACE, ReconcileInput};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{EngineState, Liveness};
+use peer_model::rebalance::Moves;
 use peer_model::task::{DesiredState, Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,8 @@ const RESCHEDULE_PERIOD: Duration = Duration::from_secs(1);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of checks for automatic rebalancing per rebalancing delay.
 const REBALANCE_CHECKS: u32 = 6;
+/// The longest pause between two attempts to move the same task.
+const MAX_REBALANCE_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// The leader's unreplicated state, kept between calls to [`reconcile`](crate::reconcile).
 #[derive(Debug, Default, Clone)]
@@ -46,8 +49,8 @@ pub struct SoftState {
     /// Since when each available node has been available.
     available: BTreeMap<NodeId, MonoTime>,
     next_rebalance_check: MonoTime,
-    /// When this leader last started a rebalancing of each service by itself.
-    rebalanced: BTreeMap<ServiceId, MonoTime>,
+    /// The last rebalancing that this leader started by itself, for each service.
+    rebalanced: BTreeMap<ServiceId, AutomaticRebalance>,
     reschedule_period_start: Option<MonoTime>,
     reschedule_tokens: usize,
     reschedule_suspended_until: Option<MonoTime>,
@@ -84,6 +87,14 @@ impl TaskTimers {
         update_timer(&mut self.ended, has_ended);
         update_timer(&mut self.unplaced, is_live && task.node.is_none());
     }
+}
+
+/// An automatic rebalancing, and the pause before the next one.
+#[derive(Debug, Clone)]
+struct AutomaticRebalance {
+    tasks: BTreeSet<TaskId>,
+    started: MonoTime,
+    pause: Duration,
 }
 
 /// Marks a service whose last reconciliation produced no changes. It is skipped until it is marked
@@ -223,11 +234,11 @@ impl SoftState {
     }
 
     /// Returns whether a check for automatic rebalancing is due, and schedules the next one if so.
-    pub(super) fn take_rebalance_check(&mut self, delay: Duration, now: MonoTime) -> bool {
+    pub(super) fn take_rebalance_check(&mut self, input: &ReconcileInput, now: MonoTime) -> bool {
         let is_due = self.next_rebalance_check <= now;
         if is_due {
-            self.next_rebalance_check = now + delay / REBALANCE_CHECKS;
-            self.rebalanced.retain(|_, at| now.since(*at) < delay);
+            self.next_rebalance_check = now + input.rebalance_delay / REBALANCE_CHECKS;
+            self.rebalanced.retain(|service, _| input.services.contains_key(service));
         }
         is_due
     }
@@ -238,12 +249,17 @@ impl SoftState {
             .is_some_and(|since| now.since(*since) >= delay || is_injected(Bug::RebalancesToUnstableNode))
     }
 
-    pub(super) fn record_rebalance(&mut self, service: ServiceId, now: MonoTime) {
-        self.rebalanced.insert(service, now);
+    /// Starts the pause before the service's next automatic rebalancing. The pause doubles if a task
+    /// is moved again, because the earlier attempt must have failed.
+    pub(super) fn record_rebalance(&mut self, service: ServiceId, moves: &Moves, delay: Duration, now: MonoTime) {
+        let tasks: BTreeSet<TaskId> = moves.keys().copied().collect();
+        let failed = self.rebalanced.get(&service).filter(|last| !last.tasks.is_disjoint(&tasks));
+        let pause = failed.map_or(delay, |last| (last.pause * 2).min(MAX_REBALANCE_PAUSE));
+        self.rebalanced.insert(service, AutomaticRebalance { tasks, started: now, pause });
     }
 
-    pub(super) fn was_rebalanced_recently(&self, service: ServiceId) -> bool {
-        self.rebalanced.contains_key(&service)
+    pub(super) fn may_rebalance(&self, service: ServiceId, now: MonoTime) -> bool {
+        self.rebalanced.get(&service).is_none_or(|last| now.since(last.started) >= last.pause)
     }
 
     /// Returns the next time at which an unreachable engine's grace period expires.

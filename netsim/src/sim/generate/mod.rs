@@ -140,6 +140,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     for rare in RARE_FAULTS {
         rare.add_to(&mut plan, profile);
     }
+    placement::add_volume_faults(&mut plan, profile);
     placement::add_quorum_loss(&mut plan, profile);
     plan.faults.sort_by_key(|fault| fault.at_ms);
     plan

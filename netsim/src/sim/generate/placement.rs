@@ -72,12 +72,40 @@ pub fn add_rebalancing(plan: &mut Plan) {
     plan.ops.extend(ops.into_iter().map(|(at_ms, op)| PlannedOp { at_ms, node, retry_after_ms: None, op }));
 }
 
+/// Aims faults at the operations of [`add_volumes`]. They rarely meet the random faults.
+pub fn add_volume_faults(plan: &mut Plan, profile: Profile) {
+    let mut rng = Rng::for_purpose(plan.seed, &format!("volume faults of {}", plan.profile));
+    let is_create = |op: &Op| matches!(op, Op::Create { spec, .. } if spec.volume.is_some());
+    let Some(create) = plan.ops.iter_mut().find(|planned| is_create(&planned.op)) else { return };
+    if profile == Profile::Calm {
+        return;
+    }
+    if rng.permille(400) {
+        // Both the first leader, which is the founder, and its successor bind the volume.
+        (create.node, create.retry_after_ms) = (0, Some(5_000));
+        let fault = Fault::IsolateLeader { duration_ms: rng.between(8_000, 15_000), bidirectional: true };
+        plan.faults.push(PlannedFault { at_ms: create.at_ms - 1, fault });
+    }
+    for planned in &plan.ops {
+        if matches!(planned.op, Op::MoveVolume { copy_ms: 12_000.., .. }) && rng.permille(300) {
+            // The leader ends the hold while the coordinator is still copying.
+            let (from, to) = (vec![planned.node], (0..plan.nodes).collect());
+            let fault = Fault::Partition { from, to, bidirectional: true, duration_ms: 8_000 };
+            plan.faults.push(PlannedFault { at_ms: planned.at_ms + 3_000, fault });
+        }
+    }
+}
+
 /// Powers off about two thirds of the machines in some plans. In the profile `one`, this replaces
 /// the other faults, so that the survivors' reaction can be checked (R2).
 pub fn add_quorum_loss(plan: &mut Plan, profile: Profile) {
     let mut rng = Rng::for_purpose(plan.seed, &format!("quorum loss of {}", plan.profile));
-    if profile == Profile::Calm || !rng.permille(150) {
+    if profile == Profile::Calm || !rng.permille(200) {
         return;
+    }
+    for n in 0..2 {
+        let op = Op::Create { service: format!("edge{n}"), spec: ServiceParams::plain(2, 8_300 + n) };
+        plan.ops.push(PlannedOp { at_ms: 7_500, node: 0, retry_after_ms: None, op });
     }
     let mut times = vec![random_time_ms(plan, &mut rng)];
     if profile == Profile::One {

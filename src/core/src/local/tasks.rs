@@ -18,10 +18,10 @@ use peer_worker::{Assignment, Worker};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long after its start an agent waits for another node's records before it starts a container
-/// on a bound volume. The volume may have been released or moved in the meantime. The wait is
-/// limited, because a task must not depend on other nodes.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after its start an agent waits for another node's records before it starts a container.
+/// The task may have been replaced in the meantime, and its volume or its addresses given to another
+/// task. The wait is limited, because a task must not depend on other nodes.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The tasks that are assigned to this node.
 pub struct LocalTasks {
@@ -47,11 +47,12 @@ impl LocalTasks {
         self.sync_deadline
     }
 
-    /// Allows tasks with bound volumes to start, because this node has current records or has
-    /// waited long enough for them.
+    /// Allows containers to start, because this node has current records or has waited long enough
+    /// for them.
     pub fn end_sync_wait(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
-        if self.sync_deadline.take().is_some() {
-            self.volumes_changed(store, specs, outbox, now);
+        self.sync_deadline = None;
+        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live()) {
+            self.assign(task.id, store, specs, outbox, now);
         }
     }
 
@@ -64,17 +65,17 @@ impl LocalTasks {
         }
     }
 
-    /// Returns why the task must not start a container now. The leader stops such a task too, but
-    /// its decision can arrive after a copy of the volume has begun.
+    /// Returns why the task must not start a container now. The leader stops a task that may not use
+    /// its volume, but that decision can arrive after a copy of the volume has begun.
     fn start_blocker(&self, task: &Task, store: &Store, specs: &SpecCache) -> Option<String> {
+        if self.sync_deadline.is_some() {
+            return Some("waiting for current records from another node".to_owned());
+        }
         specs.claims(task, store).iter().filter_map(|claim| store.volume(&claim.name)).find_map(|binding| {
-            let name = &binding.name;
+            let is_elsewhere = binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding);
             match binding.hold {
-                Some(hold) => Some(format!("volume {name} is being {}", hold.purpose.participle())),
-                None if binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding) => {
-                    Some(format!("volume {name} is on {}", store.hostname(binding.node)))
-                }
-                None => self.sync_deadline.map(|_| format!("checking that volume {name} is still on this node")),
+                Some(hold) => Some(format!("volume {} is being {}", binding.name, hold.purpose.participle())),
+                None => is_elsewhere.then(|| format!("volume {} is on {}", binding.name, store.hostname(binding.node))),
             }
         })
     }
