@@ -74,7 +74,7 @@ impl TaskMachine {
         self.failed_tries = 0;
         match (kind, self.step) {
             (OpKind::Pull, Step::Pull) => {
-                self.attempt.must_pull = false;
+                (self.attempt.must_pull, self.attempt.pulled) = (false, true);
                 self.step = Step::Create;
             }
             (OpKind::Create, Step::Create) => {
@@ -108,6 +108,11 @@ impl TaskMachine {
                 }
             }
             (OpKind::Pull, OpError::TimedOut(reason)) => self.reject(&format!("pull timed out: {reason}"), ctx),
+            // A restart skips the pull, but the image may have been removed since the last attempt.
+            (OpKind::Create, OpError::Refused(_)) if !self.attempt.pulled && self.step == Step::Create => {
+                self.attempt.must_pull = true;
+                self.step = Step::Pull;
+            }
             (OpKind::Pull | OpKind::Create, OpError::Refused(reason)) => self.reject(&reason, ctx),
             (OpKind::Start, OpError::Refused(reason)) => {
                 self.attempt.maybe_started = false;

@@ -84,6 +84,8 @@ impl Step {
 pub(super) struct AttemptState {
     /// The image must be pulled before the container is created.
     pub must_pull: bool,
+    /// The image was pulled for this attempt.
+    pub pulled: bool,
     /// The container may exist.
     pub exists: bool,
     /// The create operation has completed. A container observed before that may lack its networks.

@@ -76,7 +76,9 @@ pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Res
         name: network.name.clone(),
         driver: Some("bridge".to_owned()),
         internal: spec.internal,
-        attachable: Some(true),
+        // Containers can attach to any bridge. `docker swarm leave` on the engine would disconnect
+        // them from every network that has this flag.
+        attachable: Some(false),
         enable_ipv6: spec.enable_ipv6,
         ipam: has_subnets.then(|| Ipam { driver: Some("default".to_owned()), ..ipam }),
         options: Some(options),

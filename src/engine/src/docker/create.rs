@@ -1,6 +1,6 @@
 //! Conversion of a container plan to the body of Docker's `POST /containers/create`.
 
-use super::refused;
+use super::{drift, refused};
 use bollard::models::{
     ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HealthConfig, HostConfig,
     HostConfigLogConfig, NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy,
@@ -164,6 +164,8 @@ fn labels(owner: ContainerOwner, plan: &ContainerPlan) -> HashMap<String, String
         (LABEL_TASK, plan.task.to_string()),
         (LABEL_ATTEMPT, plan.attempt.to_string()),
         (LABEL_SERVICE, plan.service.to_string()),
+        (drift::LABEL_NAME, plan.name.clone()),
+        (drift::LABEL_NETWORKS, drift::networks_label(&plan.networks)),
     ];
     let spec = plan.labels.iter().map(|(key, value)| (key.clone(), value.clone()));
     spec.chain(ownership.map(|(key, value)| (key.to_owned(), value))).collect()

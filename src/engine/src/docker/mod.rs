@@ -12,6 +12,7 @@ mod attachments;
 mod bridge_spec;
 mod create;
 pub mod dns;
+mod drift;
 mod events;
 mod files;
 mod logs;
@@ -67,6 +68,7 @@ struct Inner {
     api_sockets: api_socket::ApiSockets,
     cache: observe::InspectionCache,
     exits: events::ExitTracker,
+    drift: drift::DriftTracker,
     pulls: pull::PullCache,
     files: files::MountedFiles,
     networks: networks::NetworkState,
@@ -87,6 +89,7 @@ impl DockerEngine {
             api_sockets: api_socket::ApiSockets::default(),
             cache: observe::InspectionCache::default(),
             exits: events::ExitTracker::default(),
+            drift: drift::DriftTracker::default(),
             pulls: pull::PullCache::default(),
             files: files::MountedFiles::default(),
             networks: networks::NetworkState::default(),
@@ -299,6 +302,7 @@ impl DockerEngine {
 
     async fn remove(&self, owner: ContainerOwner, name: &str) -> Result<(), OpError> {
         let networks = self.remove_container(owner, name).await?;
+        self.inner.drift.forget(name);
         self.inner.api_sockets.close(name);
         self.inner.files.remove(owner, name);
         self.remove_unused_networks(owner, networks).await;

@@ -67,6 +67,8 @@ struct Entry {
 struct ListStatus {
     state: ListState,
     health: Health,
+    /// Changes without a container event if the container is reconnected to its network.
+    address: Option<IpAddr>,
 }
 
 impl InspectionCache {
@@ -138,7 +140,9 @@ impl DockerEngine {
         let requested_at = self.inner.cache.clock();
         let options = ListContainersOptionsBuilder::default().all(true).filters(&owner_filter(owner)).build();
         let client = self.client(LIST_TIMEOUT)?;
-        let listed = client.list_containers(Some(options)).await.map_err(|error| to_op_error(&error))?;
+        let mut listed = client.list_containers(Some(options)).await.map_err(|error| to_op_error(&error))?;
+        listed.retain(|summary| from_list_entry(owner, summary).is_some());
+        let disconnected = self.repair_drift(owner, &mut listed).await;
         let owned: Vec<(ListStatus, ObservedContainer)> =
             listed.iter().filter_map(|summary| from_list_entry(owner, summary)).collect();
         let ids = owned.iter().map(|(_, c)| c.id.as_str()).collect();
@@ -159,6 +163,9 @@ impl DockerEngine {
             }
         }
         containers.extend(self.inspect_all(owner, requested_at, uncached).await?);
+        for container in containers.iter_mut().filter(|c| running(&c.state) && disconnected.contains(&c.id)) {
+            container.state = ContainerState::Running { health: Health::Unhealthy };
+        }
         containers.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(containers)
     }
@@ -238,8 +245,10 @@ pub(super) fn owner_filter(owner: ContainerOwner) -> HashMap<String, Vec<String>
 fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<(ListStatus, ObservedContainer)> {
     let labels = summary.labels.as_ref();
     let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))?;
-    let list_status =
-        ListStatus { state: summary.state?, health: parse_health(summary.status.as_deref().unwrap_or_default()) };
+    let networks = summary.network_settings.as_ref().and_then(|n| n.networks.as_ref());
+    let primary = summary.host_config.as_ref().and_then(|host| host.network_mode.as_deref());
+    let health = parse_health(summary.status.as_deref().unwrap_or_default());
+    let list_status = ListStatus { state: summary.state?, health, address: address(networks, primary) };
     let state = match list_status.state {
         ListState::CREATED => ContainerState::Created,
         ListState::RUNNING | ListState::PAUSED | ListState::STOPPING => {
@@ -247,15 +256,13 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         }
         _ => ContainerState::Exited { code: 0, error: String::new(), at: WallTime(0) },
     };
-    let networks = summary.network_settings.as_ref().and_then(|n| n.networks.as_ref());
-    let primary = summary.host_config.as_ref().and_then(|host| host.network_mode.as_deref());
     let observed = ObservedContainer {
         name: bare_name(summary.names.as_ref()?.first()?),
         id: summary.id.clone()?,
         task,
         attempt,
         pid: None,
-        address: running(&state).then(|| address(networks, primary)).flatten(),
+        address: list_status.address.filter(|_| running(&state)),
         state,
         named_resources: named_resources(labels),
     };
@@ -299,8 +306,7 @@ fn from_inspection(owner: ContainerOwner, inspect: &ContainerInspectResponse) ->
 }
 
 /// Maps Docker's container state. A paused container counts as running, because it keeps its
-/// resources and is expected to resume. Restarting, dead and partly removed containers count as
-/// exited.
+/// resources and will be resumed. Restarting, dead and partly removed containers count as exited.
 fn state(docker: &DockerState) -> ContainerState {
     match docker.status {
         Some(Status::RUNNING | Status::PAUSED | Status::STOPPING) => ContainerState::Running { health: health(docker) },
@@ -447,7 +453,7 @@ mod tests {
     #[test]
     fn inspection_older_than_event_is_not_cached() {
         let cache = InspectionCache::default();
-        let list_status = ListStatus { state: ListState::RUNNING, health: Health::None };
+        let list_status = ListStatus { state: ListState::RUNNING, health: Health::None, address: None };
         let container = ObservedContainer {
             name: "a".into(),
             id: "1".into(),

@@ -81,6 +81,15 @@ fn exit_during_outage_is_reported_as_outage() {
 }
 
 #[test]
+fn restart_pulls_removed_image_without_failing_again() {
+    let mut harness = Harness::running(spec());
+    harness.engine.image_removed = true;
+    harness.engine.remove_externally(&harness.container_name(1, 0), harness.mono);
+    harness.run(secs(60));
+    assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
+}
+
+#[test]
 fn stop_completes_after_outage() {
     for (apply_effects, send_errors) in [(false, false), (true, true)] {
         let mut harness = Harness::running(publishing(80));

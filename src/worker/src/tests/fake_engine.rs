@@ -57,6 +57,8 @@ pub(super) struct FakeEngine {
     pub observation_delay: Duration,
     /// If set, operations do not trigger a listing. The worker must request one.
     pub suppress_listings: bool,
+    /// Whether creating a container fails until the next pull.
+    pub image_removed: bool,
     created_count: u64,
 }
 
@@ -168,7 +170,8 @@ impl FakeEngine {
     fn execute(&mut self, operation: &EngineOp, now: MonoTime) -> Result<(), OpError> {
         let behaviour = self.behaviour.clone();
         match operation {
-            EngineOp::Pull { .. } => return behaviour.pull.map(|_| ()),
+            EngineOp::Pull { .. } => return behaviour.pull.map(|_| self.image_removed = false),
+            EngineOp::Create(_) if self.image_removed => return Err(OpError::Refused("No such image".into())),
             EngineOp::Create(plan) => {
                 behaviour.create?;
                 self.create(plan);

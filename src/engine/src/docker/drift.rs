@@ -1,0 +1,259 @@
+//! Detection and repair of manual changes to tasks' containers.
+//!
+//! The worker handles containers that have exited or disappeared. The other changes are specific to
+//! Docker, so the driver checks each container list for them:
+//!
+//! - A renamed container gets its name back, because its files and its API socket are stored by name.
+//! - A paused container is resumed after [`MAX_PAUSE`], because it still receives traffic.
+//! - A container that has lost a network or its address is reported as unhealthy, and is replaced.
+//! - The secrets and the API socket of a removed container are deleted.
+
+use super::{CALL_TIMEOUT, DockerEngine, to_op_error};
+use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as ListState};
+use bollard::query_parameters::RenameContainerOptionsBuilder;
+use peer_model::engine::{ContainerOwner, OpError};
+use peer_model::object::ResolvedNetwork;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Container label that holds the name with which the container was created.
+pub const LABEL_NAME: &str = "peer.name";
+/// Container label that holds the result of [`networks_label`].
+pub const LABEL_NETWORKS: &str = "peer.networks";
+
+/// How long a container may stay paused. `docker commit` and backup tools pause containers briefly.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// How long a list waits for renames.
+const RENAME_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Lists a container's networks as `NAME=ADDRESS,...`. The address is empty if the engine assigns it.
+pub fn networks_label(networks: &[ResolvedNetwork]) -> String {
+    let entry = |network: &ResolvedNetwork| {
+        let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
+        format!("{}={}", network.name, address.map(|address| address.to_string()).unwrap_or_default())
+    };
+    networks.iter().map(entry).collect::<Vec<_>>().join(",")
+}
+
+/// The history of the listed containers, by id.
+#[derive(Default)]
+pub(super) struct DriftTracker(Mutex<BTreeMap<String, ContainerHistory>>);
+
+#[derive(Default)]
+struct ContainerHistory {
+    /// The name with which the container was created.
+    name: String,
+    paused_since: Option<Instant>,
+    had_network: bool,
+    /// These flags limit the log to one line for each change.
+    is_renamed: bool,
+    is_disconnected: bool,
+}
+
+/// The changes that one list shows.
+#[derive(Debug, Default, PartialEq)]
+struct Drift {
+    /// The ids of renamed containers, each with its original name.
+    renamed: BTreeMap<String, String>,
+    /// The ids of containers that have been paused for too long.
+    paused: Vec<String>,
+    /// The ids of containers that have lost a network.
+    disconnected: BTreeSet<String>,
+    /// The names of containers that have disappeared.
+    removed: Vec<String>,
+}
+
+impl DriftTracker {
+    fn histories(&self) -> MutexGuard<'_, BTreeMap<String, ContainerHistory>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Drops the history of a container that the agent has removed. Its name can then be reused.
+    pub fn forget(&self, name: &str) {
+        self.histories().retain(|_, history| history.name != name);
+    }
+
+    /// Compares a list of the agent's containers with their labels and history, and logs new changes.
+    fn detect(&self, listed: &[ContainerSummary], now: Instant) -> Drift {
+        let mut histories = self.histories();
+        let (mut unlisted, mut drift) = (std::mem::take(&mut *histories), Drift::default());
+        for summary in listed {
+            // A link from another container adds a name of the form `/OTHER/ALIAS`.
+            let mut names = summary.names.iter().flatten().filter_map(|name| name.strip_prefix('/'));
+            let (Some(id), Some(listed_name)) = (&summary.id, names.find(|name| !name.contains('/'))) else { continue };
+            let container = label(summary, LABEL_NAME).unwrap_or(listed_name);
+            let mut history = unlisted.remove(id).unwrap_or_default();
+            container.clone_into(&mut history.name);
+
+            let was_renamed = std::mem::replace(&mut history.is_renamed, listed_name != container);
+            if history.is_renamed {
+                drift.renamed.insert(id.clone(), container.to_owned());
+                if !was_renamed {
+                    tracing::warn!(container, "a task's container was renamed to {listed_name}; restoring its name");
+                }
+            }
+
+            let is_paused = summary.state == Some(ListState::PAUSED);
+            history.paused_since = is_paused.then(|| history.paused_since.unwrap_or(now));
+            if history.paused_since.take_if(|since| now - *since >= MAX_PAUSE).is_some() {
+                tracing::warn!(
+                    container,
+                    "a task's container was paused for over {} s; resuming it",
+                    MAX_PAUSE.as_secs()
+                );
+                drift.paused.push(id.clone());
+            }
+
+            if let Some(network) = lost_network(summary, &mut history) {
+                drift.disconnected.insert(id.clone());
+                if !std::mem::replace(&mut history.is_disconnected, true) {
+                    tracing::warn!(
+                        container,
+                        network,
+                        "a task's container was disconnected; reporting it as unhealthy"
+                    );
+                }
+            }
+            histories.insert(id.clone(), history);
+        }
+        drift.removed = unlisted.into_values().map(|history| history.name).collect();
+        drift.removed.retain(|name| histories.values().all(|history| history.name != *name));
+        drift
+    }
+}
+
+fn label<'a>(summary: &'a ContainerSummary, key: &str) -> Option<&'a str> {
+    summary.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+/// Returns a network that a running container has left, or on which it has the wrong address.
+fn lost_network<'a>(summary: &'a ContainerSummary, history: &mut ContainerHistory) -> Option<&'a str> {
+    let settings = summary.network_settings.as_ref().filter(|_| summary.state == Some(ListState::RUNNING))?;
+    let endpoints = settings.networks.as_ref().filter(|endpoints| !endpoints.is_empty());
+    history.had_network |= endpoints.is_some();
+    let is_lost = |(name, expected): &(&str, &str)| match endpoints.and_then(|endpoints| endpoints.get(*name)) {
+        // The address of a container that is exiting is empty.
+        Some(endpoint) => {
+            !expected.is_empty() && endpoint.ip_address.as_ref().is_some_and(|ip| !ip.is_empty() && ip != expected)
+        }
+        None => true,
+    };
+    let entries = label(summary, LABEL_NETWORKS).unwrap_or_default().split(',');
+    let lost = entries.filter_map(|entry| entry.split_once('=')).find(is_lost).map(|(name, _)| name);
+    // The label omits the engine's default network, because an engine may have none.
+    lost.or((history.had_network && endpoints.is_none()).then_some("default"))
+}
+
+impl DockerEngine {
+    /// Repairs the manual changes that a list of the owner's containers shows, and updates the list.
+    /// Returns the ids of the containers that must be replaced.
+    pub(super) async fn repair_drift(
+        &self,
+        owner: ContainerOwner,
+        listed: &mut [ContainerSummary],
+    ) -> BTreeSet<String> {
+        let drift = self.inner.drift.detect(listed, Instant::now());
+        for name in &drift.removed {
+            self.inner.api_sockets.close(name);
+            self.inner.files.remove(owner, name);
+        }
+        for id in drift.paused {
+            let engine = self.clone();
+            tokio::spawn(async move {
+                if let Err(error) = engine.unpause(&id).await {
+                    tracing::warn!(%error, "cannot resume a paused container; retrying");
+                }
+            });
+        }
+        let deadline = Instant::now() + RENAME_TIMEOUT;
+        for summary in listed {
+            let Some((id, name)) = summary.id.as_ref().and_then(|id| drift.renamed.get_key_value(id)) else { continue };
+            // After a failure, the worker uses the listed name, and the next list tries again.
+            if timeout_at(deadline, self.rename(id, name)).await == Ok(Ok(())) {
+                summary.names = Some(vec![format!("/{name}")]);
+            }
+            self.inner.cache.invalidate(id);
+        }
+        drift.disconnected
+    }
+
+    async fn unpause(&self, id: &str) -> Result<(), OpError> {
+        self.client(CALL_TIMEOUT)?.unpause_container(id).await.map_err(|error| to_op_error(&error))
+    }
+
+    async fn rename(&self, id: &str, name: &str) -> Result<(), OpError> {
+        let options = RenameContainerOptionsBuilder::default().name(name).build();
+        self.client(CALL_TIMEOUT)?.rename_container(id, options).await.map_err(|error| to_op_error(&error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::docker::bridge_spec::tests::overlay;
+    use serde_json::{Value, json};
+
+    /// Returns a list with one running container on the networks `front` and `local`.
+    fn list(changes: Value) -> [ContainerSummary; 1] {
+        let local = ResolvedNetwork { overlay: None, ..overlay("local", 2, false) };
+        let mut summary = json!({
+            "Id": "1", "Names": ["/other/link", "/web.1"], "State": "running",
+            "Labels": {LABEL_NAME: "web.1", LABEL_NETWORKS: networks_label(&[overlay("front", 1, false), local])},
+            "NetworkSettings": {"Networks": {"front": {"IPAddress": "10.0.1.5"}, "local": {"IPAddress": "172.18.0.2"}}},
+        });
+        summary.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        [serde_json::from_value(summary).unwrap()]
+    }
+
+    #[test]
+    fn renamed_container_is_tracked_by_its_original_name() {
+        let (tracker, now) = (DriftTracker::default(), Instant::now());
+        assert_eq!(tracker.detect(&list(json!({})), now), Drift::default());
+        let renamed = tracker.detect(&list(json!({"Names": ["/mine"]})), now).renamed;
+        assert_eq!(renamed, [("1".to_owned(), "web.1".to_owned())].into());
+        assert_eq!(tracker.detect(&[], now).removed, ["web.1"]);
+    }
+
+    #[test]
+    fn files_are_kept_when_the_name_is_reused() {
+        let (tracker, now) = (DriftTracker::default(), Instant::now());
+        tracker.detect(&list(json!({})), now);
+        assert_eq!(tracker.detect(&list(json!({"Id": "2"})), now), Drift::default());
+        tracker.forget("web.1");
+        assert_eq!(tracker.detect(&[], now), Drift::default());
+    }
+
+    #[test]
+    fn only_a_long_pause_is_ended() {
+        let (tracker, start) = (DriftTracker::default(), Instant::now());
+        let resumes = |state: &str, seconds| {
+            !tracker.detect(&list(json!({"State": state})), start + Duration::from_secs(seconds)).paused.is_empty()
+        };
+        let steps = [("paused", 0), ("running", 5), ("paused", 11), ("paused", 20), ("paused", 21)];
+        assert_eq!(steps.map(|(state, seconds)| resumes(state, seconds)), [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn missing_network_or_wrong_address_is_a_disconnect() {
+        let is_disconnected = |state: &str, networks: Value| {
+            let listed = list(json!({"State": state, "NetworkSettings": {"Networks": networks}}));
+            !DriftTracker::default().detect(&listed, Instant::now()).disconnected.is_empty()
+        };
+        assert!(is_disconnected("running", json!({"front": {"IPAddress": "10.0.1.5"}})));
+        assert!(is_disconnected("running", json!({"front": {"IPAddress": "10.0.1.6"}, "local": {}})));
+        assert!(!is_disconnected("running", json!({"front": {"IPAddress": ""}, "local": {}, "extra": {}})));
+        assert!(!is_disconnected("created", json!({})));
+    }
+
+    #[test]
+    fn default_network_is_lost_only_if_it_existed() {
+        let tracker = DriftTracker::default();
+        let is_disconnected = |networks: Value| {
+            let listed = list(json!({"Labels": {}, "NetworkSettings": {"Networks": networks}}));
+            !tracker.detect(&listed, Instant::now()).disconnected.is_empty()
+        };
+        assert_eq!([json!({}), json!({"bridge": {}}), json!({})].map(is_disconnected), [false, false, true]);
+    }
+}
