@@ -1,10 +1,11 @@
-//! Tests of the JSON logs of two real agents at trace level.
+//! Tests of the logs of real agents.
 //!
-//! A change must be traceable from the API request to the container on the other node, and no log
-//! line may contain a secret.
+//! A change must be traceable from the API request to the container on another node. No log line
+//! may contain a secret, an id without a name, or Rust's debug syntax.
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::{free_port, http, wait_until};
+use peer_model::ids::NodeId;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -75,6 +76,9 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
     // the lines also carry the change id, which is the same on every node.
     let accepted = find_change_line(&first, "change accepted").expect("a log line for the accepted change");
     assert_eq!(accepted["service"], "web");
+    let task_line = find_change_line(&second, "task").unwrap();
+    let task_name = &task_line["names"][task_line["task"].as_str().unwrap()];
+    assert!(task_name.as_str().is_some_and(|name| name.starts_with("web.")), "{task_line}");
     let span = &accepted["spans"][0];
     assert_eq!(
         (&span["name"], &span["request"], &span["method"]),
@@ -116,6 +120,75 @@ async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
             assert!(secret.len() > 10, "{secret}");
             let line = text.lines().find(|line| line.contains(secret.as_str()));
             assert_eq!(line, None, "a secret is in the log");
+        }
+    }
+}
+
+/// Returns what makes a line of a text log hard to read, if anything.
+fn readability_problem(line: &str) -> Option<&'static str> {
+    let words = || line.split([' ', '=', '"', ',']);
+    // For example `Some(1)`, `NodeId(a)`, `[NodeId(a)]` and `Transmit {`.
+    let is_constructor = |word: &str| {
+        word.split_once('(').is_some_and(|(name, _)| name.trim_start_matches('[').starts_with(char::is_uppercase))
+    };
+    let is_bare_id = |word: &str| word.parse::<NodeId>().is_ok() && !line.contains(&format!("{word} ("));
+    if words().any(|word| is_constructor(word) || word == "None") || line.contains(" { ") || line.contains("=[") {
+        Some("debug syntax")
+    } else if words().any(|word| is_bare_id(word.trim_end_matches([':', ';']))) {
+        Some("an id without a name")
+    } else {
+        line.contains("=\"\"").then_some("an empty field")
+    }
+}
+
+#[test]
+fn readability_check_rejects_known_bad_lines() {
+    let id = NodeId::from_u128(7);
+    let bare_id = format!("node is down node={id}");
+    for line in [&bare_id, "voters=[NodeId(znfra1)]", "other=Some(10.0.0.1:7373)", "Transmit { len: 1 }", "change=\"\""]
+    {
+        assert!(readability_problem(line).is_some(), "{line}");
+    }
+    assert_eq!(readability_problem(&format!("node is down node={id} (node3)")), None);
+}
+
+#[tokio::test]
+async fn default_logs_name_all_ids_and_contain_no_debug_syntax() {
+    let dir = tempfile::tempdir().unwrap();
+    let log_path = |number: usize| dir.path().join(format!("{number}.log"));
+    let log = |number| std::fs::read_to_string(log_path(number)).unwrap();
+    let start = async |number: usize, args: &str| {
+        let mut command = AgentProcess::command(dir.path(), number, args);
+        let file = File::options().create(true).append(true).open(log_path(number)).unwrap();
+        AgentProcess::spawn(command.env_remove("PEER_LOG").env_remove("RUST_LOG").stderr(file), dir.path(), number)
+            .await
+    };
+    let first = start(1, "").await;
+    let join = format!("--join {} --token {}", first.join_addr().await, first.join_token().await);
+    let (second, third) = (start(2, &join).await, start(3, &join).await);
+    wait_until("all nodes vote", async || first.get("/peer/status").await["Voters"][2].is_object()).await;
+    let run = async |args: &str| {
+        let output = first.peer(args).output().await.unwrap();
+        assert!(output.status.success(), "{args}: {output:?}");
+    };
+    run("service create -q --name web --replicas 3 --update-monitor 100ms demo/greeter:1").await;
+    run("service update -q --update-parallelism 3 --env-add A=1 web").await;
+    drop(third);
+    wait_until("the third node is down", async || log(1).contains("node is down")).await;
+    // A socket on loopback cannot send to this address, which makes the UDP library log a warning.
+    let third = start(3, "--advertise-addr 192.0.2.1").await;
+    first.wait_for_ready_nodes(3).await;
+    drop(third);
+    run("node rm --force node3").await;
+    run("service rm web").await;
+    wait_until("all tasks are gone", async || second.get("/tasks").await == json!([])).await;
+
+    for expected in ["(node3)", "(web)", "(web.", "voter set changed", "failed to connect"] {
+        assert!(log(1).contains(expected), "{expected}: {}", log(1));
+    }
+    for number in 1..=3 {
+        for line in log(number).lines() {
+            assert_eq!(readability_problem(line), None, "node {number}: {line}");
         }
     }
 }

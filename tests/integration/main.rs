@@ -19,6 +19,7 @@ mod demo_command;
 mod docker_cli;
 mod docker_compat;
 mod docker_replay;
+mod duplicate_node;
 mod engine_conformance;
 mod events;
 mod logging;

@@ -48,8 +48,21 @@ impl Lab {
         self.run_agent(node, command, || request(&self.socket(node), "GET", "/_ping", None).is_ok())
     }
 
+    /// Starts a member's agent without `--advertise-addr`, and discards its saved options.
+    pub fn start_agent_with_detected_address(&self, node: usize) -> Result<()> {
+        let command = self.agent_command_without_address(node)?;
+        fs::remove_file(self.agent_data_dir(node).join("settings.json"))?;
+        self.run_agent(node, command, || self.peer(node, &["status"]).is_ok_and(|o| o.status.success()))
+    }
+
     /// Builds the command that starts an agent. Its output goes to [`Lab::log_file`].
     fn agent_command(&self, node: usize) -> Result<Command> {
+        let mut command = self.agent_command_without_address(node)?;
+        command.args(["--advertise-addr", &address(node)]);
+        Ok(command)
+    }
+
+    fn agent_command_without_address(&self, node: usize) -> Result<Command> {
         let peer = self.agent_binary(node)?;
         if running_pid(&self.agent_pid_file(node)).is_some() {
             bail!("the agent of node {node} is already running");
@@ -59,7 +72,7 @@ impl Lab {
         command.args(["netns", "exec", &namespace(node), "setsid"]).arg(peer).arg("start");
         command.arg("--data-dir").arg(self.agent_data_dir(node)).arg("--socket").arg(self.socket(node));
         command.arg("--engine").arg(format!("unix://{}", self.engine_socket(node).display()));
-        command.args(["--advertise-addr", &address(node), "--hostname", &format!("node{node}")]);
+        command.args(["--hostname", &format!("node{node}")]);
         // The agent persists this setting, so a later start without the flag keeps the setting.
         if let Some(mesh) = &self.agents.mesh {
             command.args(["--mesh", mesh]);

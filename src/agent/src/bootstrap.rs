@@ -4,29 +4,29 @@
 //! start can therefore repeat the first start in full. The file is removed once the state is
 //! durable, so a state file that goes missing later is never mistaken for a first start.
 
+use super::address::{AdvertisedAddress, Host};
 use super::{AgentConfig, JoinTarget, StartError};
-use anyhow::{Context, bail};
+use anyhow::Context;
 use peer_core::io::FirstBoot;
-use peer_identity::data_dir::{ADDR as ADDR_FILE, BOOTSTRAP as BOOTSTRAP_FILE};
+use peer_identity::data_dir::BOOTSTRAP as BOOTSTRAP_FILE;
 use peer_identity::{DataDir, Identity, Token, random};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, NetworkSettings, NetworkSettingsChange};
+use peer_model::network::{NetworkSettings, NetworkSettingsChange};
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::time::WallTime;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
 use peer_transport::{DEFAULT_PORT, JoinError};
 use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::time::Duration;
 
 /// The identity and address that an agent starts with.
 pub(super) struct Bootstrap {
     /// The loaded or newly created identity.
     pub identity: Identity,
     /// The address advertised to other nodes.
-    pub addr: SocketAddr,
+    pub address: AdvertisedAddress,
     /// The core's initial data, if the identity is new.
     pub first_boot: Option<FirstBoot>,
     /// Whether the identity was created by this start.
@@ -57,8 +57,8 @@ pub(super) async fn load_or_create_identity(
             None
         });
         let identity = renewed.unwrap_or(identity);
-        let addr = advertised_address(dir, config, None).await?;
-        return Ok(Bootstrap { identity, addr, first_boot: None, first_start: false });
+        let address = AdvertisedAddress::choose(dir, config, None, &Host)?;
+        return Ok(Bootstrap { identity, address, first_boot: None, first_start: false });
     }
     let (identity, bootstrap_file, observed_ip) = match &config.join {
         Some(join) => join_cluster(join, config, now).await?,
@@ -68,10 +68,10 @@ pub(super) async fn load_or_create_identity(
             (Identity::new_cluster(now)?, bootstrap_file, None)
         }
     };
-    let addr = advertised_address(dir, config, observed_ip).await?;
+    let address = AdvertisedAddress::choose(dir, config, observed_ip, &Host)?;
     dir.write_private(BOOTSTRAP_FILE, &codec::encode(&bootstrap_file))?;
     dir.save(&identity)?;
-    Ok(Bootstrap { identity, addr, first_boot: Some(to_first_boot(bootstrap_file, config)), first_start: true })
+    Ok(Bootstrap { identity, address, first_boot: Some(to_first_boot(bootstrap_file, config)), first_start: true })
 }
 
 /// Fails if `--join` names a different cluster, as identified by the token's CA digest.
@@ -230,100 +230,4 @@ async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
         true => Err(resolve_error("the name does not resolve to an address".to_owned())),
         false => Ok(addrs),
     }
-}
-
-/// Marker in the address file: the address was assigned to a local interface.
-const LOCAL_MARKER: &str = "own";
-/// How long to wait for a saved local address. After a boot, an interface may get its address later
-/// than the agent starts.
-const LOCAL_ADDR_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Chooses the address to advertise. The first available one wins:
-///
-/// 1. `--advertise-addr`.
-/// 2. The listen address, unless it is a wildcard.
-/// 3. The saved address, unless it was a local address and no longer is.
-/// 4. The source address that the peer observed during the join.
-/// 5. The source address of the default route.
-/// 6. The address of any external interface.
-async fn advertised_address(
-    dir: &DataDir,
-    config: &AgentConfig,
-    observed_ip: Option<IpAddr>,
-) -> anyhow::Result<SocketAddr> {
-    let port = config.listen.port();
-    let listen_addr = Some(config.listen.ip()).filter(|ip| !ip.is_unspecified()).map(|ip| SocketAddr::new(ip, port));
-    if let Some(addr) = config.advertise.or(listen_addr) {
-        if addr.ip().is_unspecified() {
-            bail!("--advertise-addr {addr}: other nodes cannot connect to a wildcard address");
-        }
-        save_address(dir, addr);
-        return Ok(addr);
-    }
-    let text = dir.read_private(ADDR_FILE)?.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
-    let mut fields = text.split_whitespace();
-    if let Some(saved) = fields.next().and_then(|field| field.parse::<SocketAddr>().ok()) {
-        if fields.next() != Some(LOCAL_MARKER) || wait_for_local_ip(saved.ip()).await {
-            return Ok(SocketAddr::new(saved.ip(), port));
-        }
-        // Do not save the fallback: the interface may only be slow to come up.
-        let ip = default_route_ip().or_else(any_external_ip).unwrap_or(saved.ip());
-        tracing::warn!(
-            "this machine no longer has the address {}; advertising {ip} instead (to choose one: peer start --advertise-addr ADDR)",
-            saved.ip()
-        );
-        return Ok(SocketAddr::new(ip, port));
-    }
-    let Some(ip) = observed_ip.filter(|ip| !ip.is_unspecified()).or_else(default_route_ip).or_else(any_external_ip)
-    else {
-        // Do not save the loopback address: the machine may have a network at the next start.
-        return Ok(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port));
-    };
-    let addr = SocketAddr::new(ip, port);
-    save_address(dir, addr);
-    Ok(addr)
-}
-
-fn save_address(dir: &DataDir, addr: SocketAddr) {
-    let text = if is_local_ip(addr.ip()) { format!("{addr} {LOCAL_MARKER}") } else { addr.to_string() };
-    if let Err(error) = dir.write_private(ADDR_FILE, text.as_bytes()) {
-        tracing::warn!("cannot save this node's address: {error}");
-    }
-}
-
-async fn wait_for_local_ip(ip: IpAddr) -> bool {
-    let deadline = tokio::time::Instant::now() + LOCAL_ADDR_TIMEOUT;
-    while !is_local_ip(ip) {
-        if tokio::time::Instant::now() >= deadline {
-            return false;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    true
-}
-
-/// Returns whether `ip` is assigned to a local interface.
-fn is_local_ip(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
-}
-
-/// Returns the address of an external interface, preferably IPv4. Skips loopback, link-local
-/// addresses and container bridges.
-fn any_external_ip() -> Option<IpAddr> {
-    let interfaces = if_addrs::get_if_addrs().ok()?;
-    let bridges = ["docker", "br-", "veth", "virbr", "cni", BRIDGE_PREFIX, INGRESS_INTERFACE];
-    let is_external = |i: &&if_addrs::Interface| {
-        !i.is_loopback() && !i.is_link_local() && !bridges.iter().any(|bridge| i.name.starts_with(bridge))
-    };
-    let mut ips = interfaces.iter().filter(is_external).map(if_addrs::Interface::ip);
-    let first = ips.next()?;
-    Some(std::iter::once(first).chain(ips).find(IpAddr::is_ipv4).unwrap_or(first))
-}
-
-/// Returns the source address of the default route. Connecting a UDP socket sends no packet.
-fn default_route_ip() -> Option<IpAddr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    // An unused address that RFC 5737 reserves for documentation.
-    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-    socket.local_addr().ok().map(|a| a.ip()).filter(|ip| !ip.is_unspecified())
 }

@@ -1,12 +1,15 @@
 //! The event loop: passes events to the core and executes its effects.
 
+use crate::address::{AdvertisedAddress, Host};
+use crate::duplicate::{self, RefusedAgent};
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
-use peer_api::agent_handle::Command;
+use peer_api::agent_handle::{AgentCondition, Command};
 use peer_api::events::EventLog;
 use peer_api::logs::{self, LogService};
 use peer_api::network_probe::{self, ProbeService};
 use peer_core::Core;
+use peer_core::cluster_events::ClusterEventKind;
 use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestId};
 use peer_dashboard::node_stats::{self, NodeStats};
 use peer_dashboard::{MetricsRecorder, NoticeCounters};
@@ -15,10 +18,11 @@ use peer_identity::secret_cipher::SecretCipher;
 use peer_identity::{DataDir, Identity};
 use peer_mesh::DataPlane;
 use peer_model::engine::{EngineEvent, OpId};
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::network::Attachments;
 use peer_netd::RouterHandle;
-use peer_runtime::clock::Clock;
+use peer_runtime::clock::{Clock, aligned_interval};
+use peer_runtime::log_names;
 use peer_storage::{Disk, DiskEvent};
 use peer_transport::{Net, NetEvent};
 use std::collections::BTreeMap;
@@ -28,8 +32,10 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// How often the agent checks whether its certificate needs renewal.
+/// How often the agent checks whether its certificate needs renewal, and refreshes the log's names.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the agent checks its address and updates its warnings.
+const CONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The drivers that the loop controls.
 pub struct Drivers {
@@ -45,6 +51,7 @@ pub struct Drivers {
     pub streams: StreamHandlers,
     /// Keeps the data directory locked.
     pub dir: DataDir,
+    pub address: AdvertisedAddress,
 }
 
 /// The handlers of the streams that other agents open, except for the mesh's tunnels.
@@ -72,6 +79,7 @@ pub struct Observers {
     pub metrics: Arc<MetricsRecorder>,
     pub events: EventLog,
     pub trace: Option<TraceWriter>,
+    pub condition: Arc<AgentCondition>,
 }
 
 /// The event loop's state: the core and its I/O drivers.
@@ -119,10 +127,25 @@ impl EventLoop {
 
     /// Runs until the core stops or `stop` is cancelled, and then shuts the drivers down.
     pub async fn run(mut self, mut inputs: Inputs, stop: CancellationToken) -> ExitReason {
-        self.execute_effects();
+        if !self.bootstrapping {
+            duplicate::introduce(&self.core, self.identity.node(), self.drivers.net.clone()).await;
+        }
+        let is_admitted = self.drivers.net.refusal().is_none();
+        if is_admitted {
+            self.execute_effects();
+            self.check_condition();
+        }
         let mut renewal = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
         renewal.reset();
+        let mut condition_check = aligned_interval(CONDITION_CHECK_INTERVAL);
         while self.exit_reason.is_none() {
+            if let Some(refusal) = self.drivers.net.refusal() {
+                let (me, condition) = (self.identity.node(), &self.observers.condition);
+                let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
+                self.replies.clear();
+                refused.run(&mut self.drivers, &mut inputs, &stop).await;
+                break;
+            }
             let wait = self.core.deadline().map_or(Duration::from_secs(3600), |at| at.since(self.clock.now().mono));
             // Timers have priority: a late timer makes this node look unhealthy to itself and its
             // peers.
@@ -140,7 +163,11 @@ impl EventLoop {
                 Some(event) = inputs.network.recv() => self.handle_event(Event::Network(event)),
                 Some(report) = inputs.attachments.recv() => self.handle_event(Event::Attachments(report)),
                 Some(command) = inputs.commands.recv() => self.on_command(command),
-                _ = renewal.tick() => self.renew_certificate(),
+                _ = condition_check.tick() => self.check_condition(),
+                _ = renewal.tick() => {
+                    self.renew_certificate();
+                    log_names::refresh(self.core.query().names());
+                }
             }
         }
         inputs.commands.close();
@@ -184,9 +211,30 @@ impl EventLoop {
             trace.record_state(&self.core, now);
         }
         let cluster_events = self.core.take_events(now);
+        // Only this node's tasks appear in its log. `name_task` adds them.
+        for event in cluster_events.iter().filter(|event| event.kind != ClusterEventKind::Task) {
+            if let Some(name) = event.attributes.get("name") {
+                log_names::insert(&event.id, name);
+            }
+        }
         self.observers.metrics.record_events(&cluster_events);
         self.observers.events.add(cluster_events);
         self.execute_effects();
+    }
+
+    /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
+    fn check_condition(&mut self) {
+        if let Some(addr) = self.drivers.address.check(&self.drivers.dir, &Host) {
+            self.drivers.net.reconnect();
+            self.drivers.router.iter().for_each(|router| router.set_address(addr));
+            self.handle_event(Event::AddressChanged(addr));
+        }
+        let mut warnings = duplicate::warnings(&self.core, &self.drivers.net, self.identity.node());
+        warnings.extend(self.drivers.address.warning());
+        let previous = self.observers.condition.replace_warnings(warnings.clone());
+        for warning in warnings.into_iter().filter(|warning| !previous.contains(warning)) {
+            self.log_notice(Notice::Warning(warning));
+        }
     }
 
     /// Renews the certificate if it is due. Otherwise peers would reject an agent that runs for a
@@ -230,6 +278,8 @@ impl EventLoop {
             NetEvent::Tunnel { from, send, recv } => self.dispatch_stream(from, send, recv),
             NetEvent::Rejected { by, reason } => tracing::warn!(%by, reason, "a peer rejected the connection"),
             NetEvent::RemovalRecord { from, bytes } => self.handle_event(Event::RemovalRecord { from, bytes }),
+            // The event only wakes the loop, which checks for a refusal before each event.
+            NetEvent::Refused(_) => {}
         }
     }
 
@@ -330,10 +380,25 @@ impl EventLoop {
     fn span_for_op(&self, op: OpId) -> tracing::Span {
         match self.core.query().task_of(op) {
             Some(task) => {
-                let change = self.core.query().change_of_task(task).unwrap_or_default();
+                let change = self.name_task(task);
                 tracing::info_span!("engine", %task, change)
             }
             None => tracing::Span::none(),
+        }
+    }
+
+    /// Registers a task's name for the log, and returns the id of the change that created the task.
+    fn name_task(&self, task: TaskId) -> Option<String> {
+        log_names::insert(task, &self.core.query().task_name(task)?);
+        self.core.query().change_of_task(task)
+    }
+
+    /// Registers a member's address as its name for the log, until its hostname is known.
+    fn name_new_member(&self, node: NodeId) {
+        if !log_names::contains(node)
+            && let Some(member) = self.core.query().member_table().iter().find(|member| member.node == node)
+        {
+            log_names::insert(node, &member.addr.to_string());
         }
     }
 
@@ -352,21 +417,28 @@ impl EventLoop {
     fn log_notice(&mut self, notice: Notice) {
         self.observers.counters.count(&notice);
         match notice {
-            Notice::NodeUp(node) => tracing::info!(%node, "node is up"),
+            Notice::NodeUp(node) => {
+                self.name_new_member(node);
+                tracing::info!(%node, "node is up");
+            }
+            Notice::NodeDown(node) if self.core.query().is_removed(node) => tracing::info!(%node, "node was removed"),
             Notice::NodeDown(node) => tracing::warn!(%node, "node is down"),
             Notice::LeaseAcquired { term } => tracing::info!(term, "this node holds the lease"),
             Notice::WriteConflict { message, .. } => tracing::warn!("{message}"),
             Notice::LeaseLost { term } => tracing::info!(term, "this node no longer holds the lease"),
-            Notice::VoterSetChanged { voters } => tracing::info!(?voters, "voter set changed"),
+            Notice::VoterSetChanged { voters } => {
+                let voters: Vec<String> = voters.iter().map(NodeId::to_string).collect();
+                tracing::info!(voters = voters.join(", "), "voter set changed");
+            }
             Notice::TaskStatus { task, phase, error } => {
-                let change = self.core.query().change_of_task(task).unwrap_or_default();
+                let change = self.name_task(task);
                 if error.is_empty() {
                     return tracing::info!(%task, change, phase, "task");
                 }
                 tracing::warn!(%task, change, phase, error, "task");
             }
             Notice::RolloutState { service, state, message } => {
-                let change = self.core.query().change_of_service(service).map(|(_, change)| change).unwrap_or_default();
+                let change = self.core.query().change_of_service(service).map(|(_, change)| change);
                 // The field name `message` is taken by the log line's own text.
                 tracing::info!(%service, change, state, detail = message, "rollout");
             }

@@ -7,14 +7,18 @@
 //! - `preflight`, `bootstrap`, `data_plane`, `cluster_network` and `api_tls` are steps of the
 //!   startup.
 //! - `event_loop` passes events to the core and executes its effects.
+//! - `address` follows changes of the machine's address, and `duplicate` handles a copied data
+//!   directory.
 //! - [`trace`] records the agent's events in a file.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
+mod address;
 mod api_tls;
 mod bootstrap;
 mod cluster_network;
 mod data_plane;
+mod duplicate;
 mod event_loop;
 mod options;
 mod preflight;
@@ -50,6 +54,7 @@ use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
 use peer_runtime::clock::Clock;
+use peer_runtime::log_names;
 use peer_storage::Disk;
 use peer_transport::{JoinAttempt, JoinRejection, JoinService, Net, NetConfig, NetError, NetEvent};
 use std::collections::BTreeMap;
@@ -80,7 +85,7 @@ pub struct Agent {
     pub node: NodeId,
     /// This node's identity at startup. Later certificate renewals do not update it.
     pub identity: Arc<Identity>,
-    /// The address advertised to other nodes.
+    /// The address that was advertised to other nodes at startup.
     pub addr: SocketAddr,
     /// Whether this is the node's first start.
     pub first_start: bool,
@@ -156,7 +161,7 @@ impl Agent {
             bootstrap::check_state(&dir)?;
         }
         let (disk, durable) = Disk::open(dir.state_path(), report)?;
-        let addr = bootstrap.addr;
+        let (addr, address) = (bootstrap.address.get(), bootstrap.address);
         let first_boot = if bootstrap.first_boot.is_none() && durable.is_empty() {
             bootstrap::resume_first_boot(&dir, &config)?
         } else {
@@ -192,6 +197,7 @@ impl Agent {
         let mut core = Core::boot(boot, clock.now())
             .with_context(|| format!("cannot load {}; it was not modified", dir.state_path().display()))?;
         core.enable_event_recording(clock.now());
+        log_names::refresh(core.query().names());
         if !first_start
             && let Some(warning) = core
                 .query()
@@ -268,8 +274,8 @@ impl Agent {
             }
             let agent_net = net.clone();
             let streams = StreamHandlers { logs, node_stats, probes };
-            let drivers = Drivers { net, disk, engine, mesh, router, bridges, cipher, streams, dir };
-            let observers = Observers { counters, metrics, events, trace };
+            let drivers = Drivers { net, disk, engine, mesh, router, bridges, cipher, streams, dir, address };
+            let observers = Observers { counters, metrics, events, trace, condition: handle.condition().clone() };
             let inputs = Inputs {
                 disk: disk_queue,
                 net: net_events,
@@ -478,7 +484,8 @@ fn join_service(agent: AgentHandle) -> JoinService {
             if id_in_use {
                 return Err(JoinRejection::Other(format!("node id {} is in use", request.node)));
             }
-            tracing::info!(node = %request.node, hostname = request.hostname, addr = %request.addr, "node is joining");
+            log_names::insert(request.node, &request.hostname);
+            tracing::info!(node = %request.node, addr = %request.addr, "node is joining");
             Ok(members)
         })
     })

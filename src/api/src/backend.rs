@@ -65,6 +65,8 @@ pub struct Snapshot {
     pub cluster: ClusterView,
     /// The state of the cluster network on this node.
     pub network_status: NetworkStatusView,
+    /// The problems that the agent has detected outside the core.
+    pub agent_warnings: Vec<String>,
 }
 
 impl Snapshot {
@@ -78,6 +80,7 @@ impl Snapshot {
             networks: if scope.networks { core.query().networks() } else { Vec::new() },
             cluster: core.query().cluster(),
             network_status: core.query().network_status(),
+            agent_warnings: Vec::new(),
         };
         snapshot.nodes.retain(|node| !node.spec.removed);
         snapshot
@@ -141,7 +144,8 @@ pub trait Backend: Send + Sync + 'static {
 
 impl Backend for AgentHandle {
     fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
-        Box::pin(self.query(move |core| Snapshot::capture(core, scope)))
+        let agent_warnings = self.condition().warnings();
+        Box::pin(self.query(move |core| Snapshot { agent_warnings, ..Snapshot::capture(core, scope) }))
     }
 
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {

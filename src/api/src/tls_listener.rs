@@ -96,7 +96,7 @@ struct ConnectionLimits {
 impl ConnectionLimits {
     fn log_rejection(&self, from: Option<SocketAddr>, reason: &str) {
         if self.log_throttle.lock().unwrap_or_else(PoisonError::into_inner).allow(Instant::now()) {
-            tracing::info!(?from, "rejected an API connection: {reason}");
+            tracing::info!(from = from.map(tracing::field::display), "rejected an API connection: {reason}");
         }
     }
 }
@@ -128,7 +128,7 @@ async fn handle_connection(
         return limits
             .log_rejection(peer, &format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)"));
     };
-    tracing::debug!(?peer, client = client.name, "API client connected");
+    tracing::debug!(from = peer.map(tracing::field::display), client = client.name, "API client connected");
     serve_client(api, tls, client, REVOCATION_CHECK_INTERVAL).await;
 }
 

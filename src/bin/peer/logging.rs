@@ -2,7 +2,8 @@
 
 use clap::{Args, ValueEnum};
 use peer_cli::colours_enabled;
-use std::io::IsTerminal;
+use peer_runtime::log_names;
+use std::io::{self, IsTerminal, Write};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 
@@ -56,6 +57,35 @@ fn parse_filter(text: &str) -> Result<String, FilterError> {
     EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(FilterError::Syntax)
 }
 
+/// Limits a bare `info` or `warn` to peer's own crates. Libraries then log only errors, unless a
+/// directive names them. Their warnings dump internal structures, and the agent reports the same
+/// failures in its own words.
+fn silence_libraries(directives: &str) -> String {
+    let limit = |directive: &str| match directive.trim().to_ascii_lowercase().as_str() {
+        level @ ("info" | "warn") => format!("error,peer={level}"),
+        _ => directive.to_owned(),
+    };
+    directives.split(',').map(limit).collect::<Vec<_>>().join(",")
+}
+
+/// Adds names to the ids in a log line and writes it to stderr. Each write must be a whole line.
+struct NamingWriter(LogFormat);
+
+impl Write for NamingWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let line = String::from_utf8_lossy(bytes);
+        let line = match self.0 {
+            LogFormat::Text => log_names::annotate_text(&line),
+            LogFormat::Json => log_names::annotate_json(&line),
+        };
+        io::stderr().write_all(line.as_bytes()).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
 /// Installs the global logger, which writes to stderr.
 ///
 /// The filter is the first of `--log-level`, `PEER_LOG`, `RUST_LOG` and `default` that is set. Text
@@ -63,11 +93,14 @@ fn parse_filter(text: &str) -> Result<String, FilterError> {
 pub fn log_to_stderr(args: &LogArgs, default: &str) {
     let directives = args.log_level.clone();
     let directives = directives.or_else(|| std::env::var("PEER_LOG").or_else(|_| std::env::var("RUST_LOG")).ok());
-    let filter =
-        EnvFilter::try_new(directives.as_deref().unwrap_or(default)).unwrap_or_else(|_| EnvFilter::new(default));
+    let filter = EnvFilter::try_new(silence_libraries(directives.as_deref().unwrap_or(default)))
+        .unwrap_or_else(|_| EnvFilter::new(silence_libraries(default)));
+    let format = args.log_format;
     // Ignore write errors. Reporting them on the same broken stderr would crash the agent.
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(move || NamingWriter(format))
+        .log_internal_errors(false);
     // This fails only if a subscriber is already installed, which then stays in use.
     let _ = match args.log_format {
         LogFormat::Json => builder.json().flatten_event(true).with_current_span(false).with_span_list(true).try_init(),
@@ -86,6 +119,21 @@ pub fn log_to_stderr(args: &LogArgs, default: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn library_warnings_are_logged_only_on_request() {
+        let enabled = |directives: &str| {
+            let subscriber = tracing_subscriber::fmt().with_env_filter(silence_libraries(directives)).finish();
+            tracing::subscriber::with_default(subscriber, || {
+                let own = tracing::enabled!(target: "peer_agent::run", tracing::Level::INFO);
+                (own, tracing::enabled!(target: "quinn_udp", tracing::Level::WARN))
+            })
+        };
+        assert_eq!(enabled("info"), (true, false));
+        assert_eq!(enabled("warn"), (false, false));
+        assert_eq!(enabled("info,quinn_udp=warn"), (true, true));
+        assert_eq!(enabled("debug"), (true, true));
+    }
 
     #[test]
     fn filter_accepts_module_levels_and_rejects_typos() {

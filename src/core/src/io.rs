@@ -161,6 +161,8 @@ pub enum Event {
     Network(NetworkEvent),
     /// This node's standalone containers on cluster networks. Replaces the previous report.
     Attachments(Attachments),
+    /// Other members must reach this node at a new address.
+    AddressChanged(SocketAddr),
     /// An operator's request. The core responds with one [`Effect::Reply`].
     Request {
         /// The id that the reply will carry.

@@ -185,6 +185,11 @@ impl Core {
             Event::Attachments(attachments) => {
                 self.description.set_attachments(attachments, &mut self.cluster.store, now)
             }
+            Event::AddressChanged(addr) => {
+                self.cluster.members.set_address(addr, now.mono);
+                self.description.set_address(addr, &mut self.cluster.store, now);
+                self.routes.node_changed(self.cluster.me(), &self.cluster.store);
+            }
             Event::Request { id, request } => self.handle_request(id, request, now),
         }
         self.handle_timers(now);

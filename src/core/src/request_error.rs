@@ -7,6 +7,7 @@ use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
 use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
 use peer_network::allocator::SubnetError;
+use std::net::SocketAddr;
 
 const PORTS_FIELD: &str = "EndpointSpec.Ports";
 
@@ -167,6 +168,14 @@ pub enum RequestError {
     /// This node is no longer a member.
     #[error("this node was removed from the cluster: use another node")]
     NodeRemoved,
+    /// The cluster has refused this agent, because an older agent runs with the same identity.
+    #[error(
+        "the cluster has refused this agent, so it runs no tasks: its data directory is a copy of that of the node at {active}, which is still running; to add this machine as a new node, stop this agent, delete its data directory and start it with --join; to move that node here, stop the agent at {active} and restart this one"
+    )]
+    DuplicateNode {
+        /// The address of the agent that keeps the identity.
+        active: SocketAddr,
+    },
     /// This node has joined but does not have the cluster's settings yet.
     #[error("the cluster's settings have not reached this node yet: try again")]
     SettingsMissing,
@@ -236,6 +245,7 @@ impl RequestError {
             | Self::NothingToRecover => ErrorCode::InvalidArgument,
             Self::QuorumAtRisk { .. }
             | Self::NodeRemoved
+            | Self::DuplicateNode { .. }
             | Self::SettingsMissing
             | Self::DiskFailing { .. }
             | Self::NotSaved { .. }

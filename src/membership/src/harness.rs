@@ -67,6 +67,8 @@ pub struct Sim {
     pub loss: f64,
     /// Each node's side of a partition. Nodes on different sides cannot communicate.
     pub side: Vec<u8>,
+    /// The new addresses of nodes that have moved. Messages to their first addresses are lost.
+    pub moved: BTreeMap<usize, SocketAddr>,
     /// The node that exchanges heartbeats with all others, as the leader does.
     hub: Option<usize>,
     /// The number of messages sent.
@@ -113,6 +115,7 @@ impl Sim {
             reports: Vec::new(),
             loss: 0.0,
             side: Vec::new(),
+            moved: BTreeMap::new(),
             hub: None,
             packets: 0,
             bytes: 0,
@@ -303,8 +306,11 @@ impl Sim {
         while let Some(output) = self.nodes[i].membership.poll_output() {
             match output {
                 Output::Send { to, addr: to_addr, message, datagram } => {
-                    assert_eq!(to_addr, addr(index(to)), "message sent to the wrong address");
-                    self.send(i, index(to), &message, datagram);
+                    let current = self.moved.get(&index(to)).copied().unwrap_or(addr(index(to)));
+                    assert!([current, addr(index(to))].contains(&to_addr), "message sent to the wrong address");
+                    if to_addr == current {
+                        self.send(i, index(to), &message, datagram);
+                    }
                 }
                 Output::Changed { node, from, to } => {
                     assert_ne!(from, Some(to));

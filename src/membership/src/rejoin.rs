@@ -22,6 +22,7 @@ use peer_model::wire::message::MemberState;
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
@@ -199,6 +200,17 @@ impl Membership {
         // ignores the entry.
         let newer_entry = info.as_entry(node, MemberState::Alive);
         self.send_entries(node, vec![newer_entry, self.own_entry()], false);
+    }
+
+    /// Announces this node's new address. A generation has only one address, so the node rejoins at
+    /// once, regardless of the rate limit.
+    pub fn set_address(&mut self, addr: SocketAddr, now: MonoTime) {
+        if !self.begin_input(now) {
+            return;
+        }
+        self.me = Identity::new(self.me.node, addr, self.me.generation);
+        self.schedule.last_rejoin_at = None;
+        self.rejoin(self.schedule.pending_rejoin.map_or(0, |(_, generation, _)| generation), None);
     }
 
     /// Restarts the protocol with at least `generation`, and always above the current generation.

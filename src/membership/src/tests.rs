@@ -38,6 +38,28 @@ fn joining_through_one_member_discovers_all_quickly() {
 }
 
 #[test]
+fn new_address_reaches_all_members_with_or_without_outage() {
+    for outage in [Duration::ZERO, 20 * SEC] {
+        let mut sim = Sim::joined(5, 11);
+        let new_addr = addr(99);
+        sim.side[0] = 1;
+        sim.run(outage);
+        sim.side[0] = 0;
+        sim.moved.insert(0, new_addr);
+        sim.with_node(0, |membership, now| {
+            // The second change is within the rate limit of rejoins.
+            membership.rejoin(0, None);
+            membership.set_address(new_addr, now);
+        });
+        let is_known = |sim: &Sim| (1..5).all(|i| sim.nodes[i].membership.member(id(0)).unwrap().addr == new_addr);
+        assert!(sim.run_until(2 * SEC, |sim| is_known(sim) && sim.all_alive()), "after {outage:?}");
+        let before = down_reports(&sim);
+        sim.run(20 * SEC);
+        assert_eq!(down_reports(&sim), before);
+    }
+}
+
+#[test]
 fn crash_is_detected_by_all_nodes_within_seconds() {
     for (count, seeds) in [(3, 9), (10, 9), (30, 3)] {
         let (mut first, mut last) = (Vec::new(), Vec::new());

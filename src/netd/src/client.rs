@@ -105,6 +105,7 @@ pub(crate) enum Command {
     Update { version: u64, changes: Vec<Change> },
     AwaitDrained { task: TaskId, addresses: Vec<Ipv4Addr> },
     Call(Call, oneshot::Sender<Reply>),
+    Advertise(SocketAddr),
 }
 
 /// The agent's handle to its router. Cheap to clone.
@@ -153,6 +154,11 @@ impl RouterHandle {
     /// Applies changes of the network table. The first call replaces the daemon's whole table.
     pub fn update(&self, version: u64, changes: Vec<Change>) {
         self.send(Command::Update { version, changes });
+    }
+
+    /// Replaces the daemon with one that uses the node's new address.
+    pub fn set_address(&self, advertise: SocketAddr) {
+        self.send(Command::Advertise(advertise));
     }
 
     /// Requests a [`NetworkEvent::Drained`] when no connection to `addresses` is active.

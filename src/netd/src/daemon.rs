@@ -135,7 +135,7 @@ async fn run(resources: Arc<Resources>, settings: Settings, warnings: mpsc::Rece
     let lock = UnixListener::from_std(resources.lock.try_clone()?)?;
     let listener = process::listen(&settings.config.data_dir).context("cannot listen in the data directory")?;
     let (input_sender, mut inputs) = mpsc::unbounded_channel();
-    tokio::spawn(serve_agents(listener, (resources, settings.identity), warnings, input_sender));
+    tokio::spawn(serve_agents(listener, (resources, settings.identity()), warnings, input_sender));
 
     let socket_file = settings.config.data_dir.join(SOCKET_FILE);
     let inode = socket_file.metadata()?.ino();

@@ -50,8 +50,8 @@ pub struct Settings {
     pub config: RouterConfig,
     /// The node's WireGuard key.
     pub private_key: [u8; 32],
-    /// Describes the executable and the settings. An agent replaces a daemon with another identity.
-    pub identity: String,
+    /// Describes the executable.
+    build: String,
 }
 
 impl Settings {
@@ -61,8 +61,12 @@ impl Settings {
         let private_key = load_key(&config).context(format_args!("cannot store {KEY_FILE} in the data directory"))?;
         let program = fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
         let build = (env!("CARGO_PKG_VERSION"), program.len(), program.mtime(), program.mtime_nsec());
-        let identity = format!("{build:?} {config:?} {:?}", peer_tunnel::PrivateKey(private_key).public_key());
-        Ok(Self { config, private_key, identity })
+        Ok(Self { config, private_key, build: format!("{build:?}") })
+    }
+
+    /// Describes the executable and the settings. An agent replaces a daemon with another identity.
+    pub fn identity(&self) -> String {
+        format!("{} {:?} {:?}", self.build, self.config, peer_tunnel::PrivateKey(self.private_key).public_key())
     }
 }
 

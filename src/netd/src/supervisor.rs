@@ -59,7 +59,7 @@ async fn adopt_or_spawn(config: RouterConfig, args: &[&str]) -> Result<(Settings
     }
     let settings = Settings::load(config)?;
     let resources = match running {
-        Some(greeting) if greeting.identity == settings.identity => return Ok((settings, greeting)),
+        Some(greeting) if greeting.identity == settings.identity() => return Ok((settings, greeting)),
         Some(Greeting { process, resources, .. }) => {
             tracing::info!("replacing the network daemon, because its version or its settings differ");
             process.kill().await;
@@ -82,9 +82,14 @@ struct Replica {
 }
 
 impl Replica {
-    /// Records `command`, and returns the request that passes it to the current daemon.
-    fn record(&mut self, command: Command) -> Request {
-        match command {
+    /// Records `command`, and returns the request that passes it to the current daemon. Returns
+    /// `None` if the command changed `settings`, which only a new daemon can apply.
+    fn record(&mut self, command: Command, settings: &mut Settings) -> Option<Request> {
+        Some(match command {
+            Command::Advertise(addr) => {
+                settings.config.advertise = addr;
+                return None;
+            }
             Command::Update { version, changes } => {
                 let is_first = self.table.is_none();
                 let (current, table) = self.table.get_or_insert_default();
@@ -108,7 +113,7 @@ impl Replica {
                 self.calls.insert(self.last_call, (call, reply));
                 Request::Call { id: self.last_call, call }
             }
-        }
+        })
     }
 
     /// Returns the requests that bring a new daemon up to date.
@@ -147,7 +152,7 @@ impl Supervisor {
                     }
                 }
                 while let Ok(command) = self.queue.try_recv() {
-                    self.state.record(command);
+                    self.state.record(command, &mut self.settings);
                 }
             };
         }
@@ -161,7 +166,10 @@ impl Supervisor {
         let (mut ping, mut unanswered_pings) = (aligned_interval(PING_INTERVAL), 0);
         loop {
             tokio::select! {
-                command = self.queue.recv() => send(self.state.record(command?)),
+                command = self.queue.recv() => match self.state.record(command?, &mut self.settings) {
+                    Some(request) => send(request),
+                    None => return Some("uses this node's old address"),
+                },
                 report = connection.incoming.recv() => {
                     let Some(report) = report else { return Some("has exited") };
                     unanswered_pings = 0;

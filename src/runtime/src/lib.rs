@@ -1,11 +1,13 @@
 //! Small building blocks shared by the I/O crates.
 //!
 //! [`clock`] reads the time. [`accept_loop`], [`conn_limit`] and [`log_throttle`] protect listeners
-//! from transient errors and from floods of unauthenticated clients.
+//! from transient errors and from floods of unauthenticated clients. [`log_names`] adds names to
+//! the ids in log lines.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 pub mod accept_loop;
 pub mod clock;
 pub mod conn_limit;
+pub mod log_names;
 pub mod log_throttle;

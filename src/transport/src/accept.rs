@@ -6,8 +6,10 @@
 
 use super::close_reason::{self, close};
 use super::dial::Hello;
+use super::duplicates::{self, Instance};
 use super::state::{MAX_HANDSHAKES, NetState};
 use super::{dial, join_server, quic_config, tls};
+use peer_model::ids::NodeId;
 use peer_runtime::conn_limit::ConnectionSlot;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, Incoming};
@@ -77,25 +79,42 @@ async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr
     if let Some(record) = state.banned.removal_record(node) {
         state.log_rejection(from, "the node was removed from the cluster");
         // If the record does not arrive, the node dials again.
-        let _ = timeout(state.timing.handshake, dial::send_removal_record(&conn, record)).await;
+        let _ = timeout(state.timing.handshake, dial::send_rejection(&conn, &Hello::Removed { record })).await;
         return close(&conn, close_reason::BANNED);
     }
-    if node == state.local_id {
-        state.log_rejection(from, "the client presented this node's own certificate; was the data directory copied?");
-        return close(&conn, close_reason::PROTOCOL_VIOLATION);
+    if state.is_closing() {
+        return close(&conn, close_reason::STOPPING);
     }
     quic_config::raise_to_member_limits(&conn);
-    match timeout(state.timing.handshake, dial::exchange_hellos(&conn, state.instance)).await {
-        Ok(Ok(Hello::Member { instance })) => state.register(conn, node, node, instance),
-        // Only the side that accepts a connection sends a removal record.
-        Ok(Ok(Hello::Removed { .. })) => close(&conn, close_reason::PROTOCOL_VIOLATION),
-        Ok(Err(reason)) => {
-            tracing::debug!(%from, %node, "hello exchange with a member failed: {reason}");
-            close(&conn, close_reason::PROTOCOL_VIOLATION);
+    match timeout(state.timing.handshake, dial::read_hello(&conn)).await {
+        Ok(Ok(Hello::Duplicate)) => {
+            state.duplicates().record(node, from);
+            return close(&conn, close_reason::DUPLICATE_NODE);
         }
-        Err(_) => {
-            tracing::debug!(%from, %node, "timed out waiting for a member's hello");
-            close(&conn, close_reason::PROTOCOL_VIOLATION);
+        Ok(Ok(Hello::Member { .. })) if node == state.local_id => {
+            state.log_rejection(from, "the client presented this node's own certificate");
         }
+        Ok(Ok(Hello::Member { instance, uptime_ms })) => {
+            return respond(state, conn, node, Instance::new(instance, uptime_ms), from).await;
+        }
+        // Only the side that accepts a connection sends these.
+        Ok(Ok(Hello::Removed { .. } | Hello::Refused { .. })) => {}
+        Ok(Err(reason)) => tracing::debug!(%from, %node, "hello exchange with a member failed: {reason}"),
+        Err(_) => tracing::debug!(%from, %node, "timed out waiting for a member's hello"),
+    }
+    close(&conn, close_reason::PROTOCOL_VIOLATION);
+}
+
+/// Grants a member's request for a link, unless an older agent runs as the same node.
+async fn respond(state: &Arc<NetState>, conn: Connection, node: NodeId, instance: Instance, from: SocketAddr) {
+    let time_limit = state.timing.handshake;
+    if let Some(active) = duplicates::find_older_instance(state, node, instance, from).await {
+        // If the refusal does not arrive, the agent dials again.
+        let _ = timeout(time_limit, dial::send_rejection(&conn, &Hello::Refused { active })).await;
+        return close(&conn, close_reason::DUPLICATE_NODE);
+    }
+    match timeout(time_limit, dial::send_hello(&conn, &Hello::member(state.instance))).await {
+        Ok(Ok(())) => state.register(conn, node, node, instance),
+        Ok(Err(_)) | Err(_) => close(&conn, close_reason::PROTOCOL_VIOLATION),
     }
 }

@@ -23,8 +23,10 @@ pub const BUSY: VarInt = VarInt::from_u32(7);
 /// The join exchange has ended.
 pub const JOIN_FINISHED: VarInt = VarInt::from_u32(8);
 
-/// Another agent process has since connected with the same node id.
+/// An older agent process runs with the same node id.
 pub const DUPLICATE_NODE: VarInt = VarInt::from_u32(10);
+/// The closing node's address has changed.
+pub const ADDRESS_CHANGED: VarInt = VarInt::from_u32(11);
 
 /// The remote agent's port is closed.
 pub const PORT_CLOSED: VarInt = VarInt::from_u32(9);
@@ -88,7 +90,8 @@ fn reason_text(code: VarInt) -> &'static str {
         SUPERSEDED => "replaced by a newer connection",
         PROTOCOL_VIOLATION => "protocol violation",
         BUSY => "busy, try again",
-        DUPLICATE_NODE => "another agent is using this node's identity: was its data directory copied?",
+        DUPLICATE_NODE => "two agents run as the same node, because a data directory was copied",
+        ADDRESS_CHANGED => "the node's address has changed",
         _ => "done",
     }
 }

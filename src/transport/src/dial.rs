@@ -3,9 +3,11 @@
 //! TLS authenticates the remote node, and then both sides send a hello. The server's hello confirms
 //! that the server accepted the client: in TLS 1.3, the client finishes before the server has
 //! verified the client's certificate. Each hello also contains the sender's instance id, so that
-//! restarts are detected. A server that has banned the client sends the removal record instead.
+//! restarts are detected. A server that has banned the client sends the removal record instead, and
+//! a server that has a link to an older instance of the client's node sends a refusal.
 
-use super::close_reason::{ConnectFailure, classify};
+use super::close_reason::{self, ConnectFailure, classify};
+use super::duplicates::{self, Instance};
 use super::links::Link;
 use super::port_probe;
 use super::state::NetState;
@@ -29,24 +31,61 @@ pub enum Hello {
     Member {
         /// The instance id of the sender's process.
         instance: u64,
+        /// How long that process has been running.
+        uptime_ms: u64,
     },
     /// The server has banned the client.
     Removed {
         /// The client's encoded removal record.
         record: Vec<u8>,
     },
+    /// The server refuses the client, because an older agent runs as the same node.
+    Refused {
+        /// The address of the older agent.
+        active: SocketAddr,
+    },
+    /// The client was refused earlier, and is still running. It requests no link.
+    Duplicate,
+}
+
+impl Hello {
+    /// Returns the hello with which `instance` requests or accepts a link.
+    pub fn member(instance: Instance) -> Self {
+        Self::Member { instance: instance.id, uptime_ms: instance.uptime_ms() }
+    }
 }
 
 /// Connects to `node` at `addr`, and registers the link or records the failure.
 pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
-    match dial(&state, node, addr).await {
-        Ok((conn, Hello::Member { instance })) => state.register(conn, node, state.local_id, instance),
+    match dial(&state, node, addr, || Hello::member(state.instance)).await {
+        Ok((conn, Hello::Member { instance, uptime_ms })) => {
+            let instance = Instance::new(instance, uptime_ms);
+            let Some(active) = duplicates::find_older_instance(&state, node, instance, addr).await else {
+                return state.register(conn, node, state.local_id, instance);
+            };
+            close_reason::close(&conn, close_reason::DUPLICATE_NODE);
+            state.dial_failed(node, addr, ConnectFailure::Rejected(format!("the node is already running at {active}")));
+        }
         Ok((_, Hello::Removed { record })) => state.removal_received(node, addr, record),
+        Ok((_, Hello::Refused { active })) => state.refusal_received(node, active),
+        Ok((_, Hello::Duplicate)) => state.dial_failed(node, addr, protocol_violation("unexpected hello")),
         Err(failure) => state.dial_failed(node, addr, failure),
     }
 }
 
-async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Connection, Hello), ConnectFailure> {
+/// Reports to `node` that this agent is a refused duplicate.
+pub async fn report_duplicate(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
+    // The server closes the connection without a response. A lost report is repeated.
+    let _ = dial(&state, node, addr, || Hello::Duplicate).await;
+}
+
+/// Connects and exchanges hellos. `hello` is called after the handshake, so its uptime is current.
+async fn dial(
+    state: &NetState,
+    node: NodeId,
+    addr: SocketAddr,
+    hello: impl FnOnce() -> Hello,
+) -> Result<(Connection, Hello), ConnectFailure> {
     let time_limit = state.timing.handshake;
     let attempt = async {
         let credentials = state.credentials();
@@ -60,8 +99,9 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
         if tls::authenticated_node(&conn) != Some(node) {
             return Err(ConnectFailure::Rejected("a different node responded at that address".to_owned()));
         }
-        let hello = exchange_hellos(&conn, state.instance).await?;
-        Ok((conn, hello))
+        send_hello(&conn, &hello()).await?;
+        let response = read_hello(&conn).await?;
+        Ok((conn, response))
     };
     let port_closed = async {
         port_probe::complete_if_closed(addr).await;
@@ -78,10 +118,12 @@ async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Conne
     })
 }
 
-/// Sends this process's instance id in a hello, and returns the peer's hello.
-pub async fn exchange_hellos(conn: &Connection, instance: u64) -> Result<Hello, ConnectFailure> {
-    let protocol_violation = |detail: &str| ConnectFailure::Rejected(format!("protocol violation ({detail})"));
-    send_hello(conn, &Hello::Member { instance }).await?;
+fn protocol_violation(detail: &str) -> ConnectFailure {
+    ConnectFailure::Rejected(format!("protocol violation ({detail})"))
+}
+
+/// Returns the peer's hello.
+pub async fn read_hello(conn: &Connection) -> Result<Hello, ConnectFailure> {
     let mut recv = conn.accept_uni().await.map_err(|e| classify(&e))?;
     let max_bytes = if conn.side().is_client() { MAX_MESSAGE_BYTES } else { MAX_CLIENT_HELLO_BYTES };
     let bytes = recv.read_to_end(max_bytes).await.map_err(|e| match e {
@@ -91,16 +133,16 @@ pub async fn exchange_hellos(conn: &Connection, instance: u64) -> Result<Hello, 
     codec::decode(&bytes, max_bytes).map_err(|e| protocol_violation(&e.to_string()))
 }
 
-/// Sends a banned client its removal record, and waits until the client closes the connection.
-/// Reads nothing from the client.
-pub async fn send_removal_record(conn: &Connection, record: Vec<u8>) {
-    if send_hello(conn, &Hello::Removed { record }).await.is_ok() {
-        // Closing first could discard the record before the client has read it.
+/// Sends a hello that rejects the client, and waits until the client closes the connection.
+pub async fn send_rejection(conn: &Connection, hello: &Hello) {
+    if send_hello(conn, hello).await.is_ok() {
+        // Closing first could discard the hello before the client has read it.
         conn.closed().await;
     }
 }
 
-async fn send_hello(conn: &Connection, hello: &Hello) -> Result<(), ConnectFailure> {
+/// Sends `hello` on a new stream.
+pub async fn send_hello(conn: &Connection, hello: &Hello) -> Result<(), ConnectFailure> {
     let mut send = conn.open_uni().await.map_err(|e| classify(&e))?;
     send.write_all(&codec::encode(hello)).await.map_err(|_| close_failure(conn))?;
     send.finish().map_err(|_| close_failure(conn))

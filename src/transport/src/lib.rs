@@ -3,13 +3,14 @@
 //! - The sender of a message is identified only by the certificate of its connection.
 //! - Sending is best effort and never blocks. Queues are bounded and drop their oldest messages.
 //! - Links are opened on demand and then kept open.
-//! - Messages are opaque bytes to this crate.
+//! - Messages are opaque bytes to this crate. They must not be empty.
 //!
 //! `dial` and `accept` create links, `recv` reads from them, and `send` writes to them.
 //! `maintenance` checks links periodically, and `state` tracks them. `join_client` and
 //! `join_server` implement joining a cluster, with `join_rate_limit` against guessed tokens. `tls`
 //! and `quic_config` configure connections, and `close_reason` classifies their errors.
-//! [`interface`] parses address arguments.
+//! `duplicates` decides between two agents with the same node id. [`interface`] parses address
+//! arguments.
 //!
 //! # Terms
 //!
@@ -20,7 +21,7 @@
 //!   the hello exchange. Only links carry messages and tunnels. A link is **live** until either
 //!   side closes it or it times out.
 //! - **Hello**: the first data that each member sends after the TLS handshake. A hello contains the
-//!   sender's instance id.
+//!   sender's instance id and uptime.
 //! - **Instance id** (`instance`): a random number that the transport chooses at startup, to
 //!   distinguish two agent processes with the same node id. A generation cannot do that: it is a
 //!   persisted counter, so a copied data directory repeats it, and a membership rejoin increases it
@@ -41,6 +42,7 @@
 mod accept;
 mod close_reason;
 mod dial;
+mod duplicates;
 pub mod interface;
 mod join_client;
 mod join_rate_limit;
@@ -55,6 +57,7 @@ mod state;
 mod timers;
 mod tls;
 
+pub use duplicates::DUPLICATE_REPORT_INTERVAL;
 pub use join_client::{JoinError, JoinOutcome, join};
 pub use tls::TlsError;
 
@@ -77,6 +80,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tls::BanList;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// The default UDP port of an agent.
@@ -193,6 +197,18 @@ pub enum NetEvent {
         /// The bytes that the member passed to [`Net::ban`].
         bytes: Vec<u8>,
     },
+    /// A member has refused this agent as a duplicate. The transport has closed all links and opens
+    /// no new ones.
+    Refused(Refusal),
+}
+
+/// A member's authenticated statement that an older agent runs with this node's identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Refusal {
+    /// The member.
+    pub by: NodeId,
+    /// The address of the older agent, as that member sees it.
+    pub active: SocketAddr,
 }
 
 /// A join request whose secret has not been verified yet. Passed to the [`JoinService`].
@@ -320,6 +336,44 @@ impl Net {
             return;
         }
         self.state.enqueue(to, addr, OutgoingMessage { bytes, datagram, failed_attempts: 0 });
+    }
+
+    /// Dials `members`. Returns when one of them has accepted or refused this agent, or when all
+    /// dials have failed. Cancel-safe.
+    pub async fn introduce(&self, members: impl IntoIterator<Item = (NodeId, SocketAddr)>) {
+        let mut dials = JoinSet::new();
+        for (node, addr) in members {
+            if let Some(mut changed) = self.state.connect(node, addr) {
+                dials.spawn(async move { changed.changed().await.map(|()| node) });
+            }
+        }
+        while let Some(ended) = dials.join_next().await {
+            if self.refusal().is_some() || matches!(ended, Ok(Ok(node)) if self.is_connected(node)) {
+                return;
+            }
+        }
+    }
+
+    /// Returns the refusal of this agent as a duplicate, if there was one. It is final.
+    pub fn refusal(&self) -> Option<Refusal> {
+        self.state.refusal.get().copied()
+    }
+
+    /// Reports to the agent at `addr` that this refused agent is still running. `node` may be this
+    /// node's own id.
+    pub fn report_duplicate(&self, node: NodeId, addr: SocketAddr) {
+        tokio::spawn(dial::report_duplicate(self.state.clone(), node, addr));
+    }
+
+    /// Returns the node id and the address of each refused agent that was recently seen.
+    pub fn duplicates(&self) -> Vec<(NodeId, SocketAddr)> {
+        self.state.duplicates().current()
+    }
+
+    /// Closes all links, so that later messages use new ones. Call it when this node's address has
+    /// changed: the links that peers opened to the old address would otherwise have to time out.
+    pub fn reconnect(&self) {
+        self.state.close_links(close_reason::ADDRESS_CHANGED);
     }
 
     /// Closes the links to `nodes` and rejects future connections with those nodes. Each node

@@ -7,6 +7,7 @@
 //! The node that opened the duplicate closes it after an idle time of `Timing::linger`.
 
 use super::close_reason::ConnectFailure;
+use super::duplicates::Instance;
 use bytes::Bytes;
 use peer_model::ids::NodeId;
 use quinn::Connection;
@@ -26,8 +27,6 @@ pub const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 pub const MAX_IN_FLIGHT_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of concurrent links per peer.
 const MAX_LINKS: usize = 8;
-/// Number of superseded instance ids that are remembered per peer.
-const MAX_SUPERSEDED_INSTANCES: usize = 4;
 /// Size of the peer table at which idle peers are removed.
 const MAX_PEERS: usize = 2 * peer_model::limits::MAX_MEMBERS;
 
@@ -43,8 +42,8 @@ pub struct Link {
     pub node: NodeId,
     /// The node that dialed: either the local or the remote node.
     pub opened_by: NodeId,
-    /// The instance id of the remote agent process.
-    pub instance: u64,
+    /// The remote agent process.
+    pub instance: Instance,
     /// A local id that increases in order of creation.
     pub id: u64,
     /// Set once the link has carried a tunnel. The tunnel may still be open, so the link is never
@@ -59,7 +58,7 @@ pub struct Link {
 
 impl Link {
     /// Wraps an authenticated connection.
-    pub fn new(conn: Connection, node: NodeId, opened_by: NodeId, instance: u64, id: u64) -> Self {
+    pub fn new(conn: Connection, node: NodeId, opened_by: NodeId, instance: Instance, id: u64) -> Self {
         Self {
             conn,
             node,
@@ -159,9 +158,6 @@ pub struct Peer {
     pub addr: Option<SocketAddr>,
     /// The registered links, oldest first.
     pub links: Vec<Arc<Link>>,
-    /// The instance ids of superseded agent processes, each with the number of times it has
-    /// reconnected.
-    superseded_instances: VecDeque<(u64, u32)>,
     /// The messages that wait to be sent.
     pub queue: SendQueue,
     /// True while a task is sending the queued messages.
@@ -185,7 +181,6 @@ impl Peer {
         Self {
             addr: None,
             links: Vec::new(),
-            superseded_instances: VecDeque::new(),
             queue: SendQueue::default(),
             sending: false,
             dialing: false,
@@ -202,38 +197,12 @@ impl Peer {
         self.links.iter().filter(|link| link.is_live()).min_by_key(|link| link.rank()).cloned()
     }
 
-    /// Records a connection from `instance`. Returns how often that instance has connected since
-    /// being superseded, including this time. Returns 0 if the instance is not superseded.
-    ///
-    /// One such connection can be a late arrival from a process that has exited. More than one
-    /// means that two agents run as the same node.
-    pub fn record_superseded_reconnect(&mut self, instance: u64) -> u32 {
-        if self.preferred_link().is_none() {
-            // No other instance has a live link, so accept `instance` again.
-            self.superseded_instances.retain(|(known_instance, _)| *known_instance != instance);
-            return 0;
-        }
-        let entry = self.superseded_instances.iter_mut().find(|(known_instance, _)| *known_instance == instance);
-        entry.map_or(0, |(_, reconnects)| {
-            *reconnects = reconnects.saturating_add(1);
-            *reconnects
-        })
-    }
-
     /// Adds `link`. Returns the links that the caller must close: those to other instances of the
     /// agent, and the oldest if there are too many.
     pub fn add(&mut self, link: Arc<Link>) -> Vec<Arc<Link>> {
         let (mut superseded, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.links).into_iter().partition(|old| old.instance != link.instance);
+            std::mem::take(&mut self.links).into_iter().partition(|old| old.instance.id != link.instance.id);
         self.links = kept;
-        for old in superseded.iter().map(|old| old.instance) {
-            if !self.superseded_instances.iter().any(|(known_instance, _)| *known_instance == old) {
-                self.superseded_instances.push_back((old, 0));
-            }
-            if self.superseded_instances.len() > MAX_SUPERSEDED_INSTANCES {
-                self.superseded_instances.pop_front();
-            }
-        }
         self.links.push(link);
         if self.links.len() > MAX_LINKS {
             superseded.push(self.links.remove(0));

@@ -55,6 +55,8 @@ fn message_event(link: &Link, bytes: Vec<u8>) -> NetEvent {
 async fn read_message(state: Arc<NetState>, link: Arc<Link>, mut recv: RecvStream) {
     let node = link.node;
     match timeout(state.timing.message, recv.read_to_end(MAX_MESSAGE_BYTES)).await {
+        // An empty stream is a liveness check. QUIC has already acknowledged it.
+        Ok(Ok(bytes)) if bytes.is_empty() => {}
         Ok(Ok(bytes)) => {
             let _ = state.events.send(message_event(&link, bytes)).await;
         }

@@ -4,19 +4,20 @@
 //! are made under one lock, and their events are emitted in the same order.
 
 use super::close_reason::{self, ConnectFailure};
+use super::duplicates::{DuplicateTable, Instance};
 use super::links::{Link, OutgoingMessage, Peer, PeerTable};
 use super::tls::{self, BanList, TlsError};
-use super::{JoinService, NetEvent, Timing, dial, quic_config, recv};
+use super::{JoinService, NetEvent, Refusal, Timing, dial, quic_config, recv};
 use crate::join_rate_limit::JoinRateLimiter;
 use peer_identity::Identity;
 use peer_model::ids::NodeId;
 use peer_runtime::conn_limit::ConnectionLimiter;
 use peer_runtime::log_throttle::LogThrottle;
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, Endpoint, VarInt};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
@@ -38,8 +39,8 @@ pub const MAX_JOINS: usize = 32;
 pub struct NetState {
     /// This node's id.
     pub local_id: NodeId,
-    /// The instance id of this agent process, sent to the peer in every hello.
-    pub instance: u64,
+    /// This agent process, as every hello describes it.
+    pub instance: Instance,
     /// The QUIC endpoint for incoming and outgoing connections.
     pub endpoint: Endpoint,
     /// Timeouts and intervals.
@@ -61,6 +62,9 @@ pub struct NetState {
     pub tasks: TaskTracker,
     credentials: RwLock<Credentials>,
     peer_table: Mutex<PeerTable>,
+    duplicates: Mutex<DuplicateTable>,
+    /// The first refusal of this agent as a duplicate.
+    pub refusal: OnceLock<Refusal>,
     /// Ordered queue of link events. It is unbounded, so it can be written under the lock. A task
     /// forwards it to `events`.
     link_events: mpsc::UnboundedSender<NetEvent>,
@@ -138,7 +142,7 @@ impl NetState {
     pub fn new(params: NetStateParams) -> Self {
         Self {
             local_id: params.credentials.identity.node(),
-            instance: params.instance,
+            instance: Instance::new(params.instance, 0),
             endpoint: params.endpoint,
             timing: params.timing,
             banned: params.banned,
@@ -151,6 +155,8 @@ impl NetState {
             tasks: TaskTracker::new(),
             credentials: RwLock::new(params.credentials),
             peer_table: Mutex::new(PeerTable::default()),
+            duplicates: Mutex::default(),
+            refusal: OnceLock::new(),
             link_events: params.link_events,
         }
     }
@@ -167,6 +173,11 @@ impl NetState {
 
     fn peer_table(&self) -> MutexGuard<'_, PeerTable> {
         self.peer_table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the refused agents that this node has seen.
+    pub fn duplicates(&self) -> MutexGuard<'_, DuplicateTable> {
+        self.duplicates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs a rejected connection as a warning, or at debug level if there were too many recently.
@@ -198,6 +209,24 @@ impl NetState {
     /// Returns the preferred live link to `node`, if any.
     pub fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.peer_table().peers.get(&node)?.preferred_link()
+    }
+
+    /// Returns the live links to `node`.
+    pub fn links_to(&self, node: NodeId) -> Vec<Arc<Link>> {
+        let peer_table = self.peer_table();
+        let links = peer_table.peers.get(&node).into_iter().flat_map(|peer| &peer.links);
+        links.filter(|link| link.is_live()).cloned().collect()
+    }
+
+    /// Dials `node`. The returned channel signals when the dial has ended or a link exists.
+    pub fn connect(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Option<watch::Receiver<()>> {
+        let mut peer_table = self.peer_table();
+        if peer_table.closing || self.is_self_or_banned(node) {
+            return None;
+        }
+        let peer = peer_table.peer(node);
+        peer.addr = Some(addr);
+        self.start_dial(peer, node)
     }
 
     /// Returns the number of registered links to `node`.
@@ -346,10 +375,30 @@ impl NetState {
         self.dial_failed(node, addr, ConnectFailure::Rejected("this node was removed from the cluster".to_owned()));
     }
 
-    /// Registers a mutually authenticated connection as a link and starts its receive loop. Closes
-    /// the connection instead during shutdown, if the node is banned, or if `instance` was
-    /// superseded.
-    pub fn register(self: &Arc<Self>, conn: Connection, node: NodeId, opened_by: NodeId, instance: u64) {
+    /// Ends a dial that `by` refused, because an older agent at `active` runs as this node. Closes
+    /// all links and permits no new ones.
+    pub fn refusal_received(&self, by: NodeId, active: SocketAddr) {
+        self.start_closing();
+        let refusal = Refusal { by, active };
+        if self.refusal.set(refusal).is_ok() {
+            self.emit(NetEvent::Refused(refusal));
+        }
+        self.close_links(close_reason::DUPLICATE_NODE);
+        if let Some(peer) = self.peer_table().peers.get_mut(&by) {
+            peer.dialing = false;
+            peer.changed.send_replace(());
+        }
+    }
+
+    /// Closes all links with `code`.
+    pub fn close_links(&self, code: VarInt) {
+        self.all_links().iter().for_each(|(link, _)| close_reason::close(&link.conn, code));
+    }
+
+    /// Registers a mutually authenticated connection as a link and starts its receive loop. The
+    /// link replaces those to other instances of the node. Closes the connection instead during
+    /// shutdown, or if the node is banned.
+    pub fn register(self: &Arc<Self>, conn: Connection, node: NodeId, opened_by: NodeId, instance: Instance) {
         let mut peer_table = self.peer_table();
         if opened_by == self.local_id
             && let Some(peer) = peer_table.peers.get_mut(&node)
@@ -366,15 +415,6 @@ impl NetState {
         let link_id = peer_table.next_link_id();
         let link = Arc::new(Link::new(conn, node, opened_by, instance, link_id));
         let peer = peer_table.peer(node);
-        let reconnects = peer.record_superseded_reconnect(instance);
-        if reconnects > 0 {
-            let (rejected_addr, active_addr) =
-                (link.conn.remote_address(), peer.preferred_link().map(|link| link.conn.remote_address()));
-            if reconnects > 1 {
-                tracing::error!(%node, %rejected_addr, ?active_addr, "two agents are using this node's identity: was its data directory copied?");
-            }
-            return close_reason::close(&link.conn, close_reason::DUPLICATE_NODE);
-        }
         let was_up = !peer.links.is_empty();
         for old in peer.add(link.clone()) {
             close_reason::close(&old.conn, close_reason::SUPERSEDED);
@@ -434,6 +474,11 @@ impl NetState {
     /// Stops accepting new messages, links and tunnels.
     pub fn start_closing(&self) {
         self.peer_table().closing = true;
+    }
+
+    /// Returns true if no new links are accepted.
+    pub fn is_closing(&self) -> bool {
+        self.peer_table().closing
     }
 
     /// Returns true if no connected peer has queued or unacknowledged messages.

@@ -170,8 +170,7 @@ async fn certificate_with_another_nodes_id_is_rejected() {
     // Issuing a certificate is not the problem: it is accepted if its node id is derived from its
     // own key.
     let matching_id = certs::node_id_from_key(&rcgen::PublicKeyData::subject_public_key_info(&key));
-    let conn = client_with_id(matching_id).dial(node1.id(), node1.agent.addr).await.unwrap();
-    timeout(TIMEOUT, conn.accept_uni()).await.expect("timed out waiting for the hello stream").unwrap();
+    client_with_id(matching_id).dial_as_member(node1.id(), node1.agent.addr).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -192,9 +192,10 @@ pub fn ban_of(node: NodeId) -> BTreeMap<NodeId, Vec<u8>> {
     BTreeMap::from([(node, REMOVAL_RECORD.to_vec())])
 }
 
-/// Returns an encoded member's hello: the variant's index and an instance id.
+/// Returns an encoded member's hello: the variant's index, an instance id and an uptime that
+/// exceeds that of every real node.
 pub fn hello() -> Vec<u8> {
-    codec::encode(&(0u32, 7u64))
+    codec::encode(&(0u32, 7u64, u64::MAX))
 }
 
 /// A client that accepts any server certificate and presents any given certificate and ALPN

@@ -52,6 +52,7 @@ impl NetDriver for LoopbackCluster {
                 | NetEvent::Rejected { .. }
                 | NetEvent::RemovalRecord { .. } => {}
                 NetEvent::Tunnel { .. } => panic!("unexpected tunnel"),
+                NetEvent::Refused(refusal) => panic!("unexpected {refusal:?}"),
             }
         }
     }

@@ -140,6 +140,47 @@ async fn dial_from_restarted_node_replaces_old_connection() {
 }
 
 #[tokio::test]
+async fn restart_on_new_address_is_admitted_when_old_address_is_silent() {
+    let founder = founder();
+    let identity = member_of(&founder);
+    let mut a = start(&founder);
+    let (runtime, b) = start_killable(&identity, loopback());
+    b.send(&a, "before", false);
+    assert_eq!(a.text_from(&b).await, "before");
+    let addr = b.addr;
+    drop((runtime, b));
+    let _silent = wait_until("the old port can be bound", async || std::net::UdpSocket::bind(addr)).await;
+    let b = start(&identity);
+    b.send(&a, "moved", false);
+    assert_eq!(a.text_from(&b).await, "moved");
+    assert_eq!((b.net.refusal(), a.net.duplicates()), (None, Vec::new()));
+}
+
+#[tokio::test]
+async fn older_agent_keeps_identity_whichever_connects_first() {
+    for copy_is_first in [false, true] {
+        let founder = founder();
+        let identity = member_of(&founder);
+        let (mut a, original) = (start(&founder), start(&identity));
+        // The uptimes must differ by more than the delay of a hello on a busy machine.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let copy = start(&identity);
+        for node in if copy_is_first { vec![&copy, &original] } else { vec![&original] } {
+            node.send(&a, "hello", false);
+            assert_eq!(a.text_from(node).await, "hello");
+        }
+        let refusal = wait_until("the copy is refused", async || {
+            copy.net.introduce([(a.id(), a.addr)]).await;
+            copy.net.refusal().ok_or("no refusal")
+        })
+        .await;
+        assert_eq!((refusal.by, refusal.active), (a.id(), original.addr));
+        assert_eq!(a.net.duplicates(), [(copy.id(), copy.addr)]);
+        assert_eq!((a.net.remote_addr(original.id()), original.net.refusal()), (Some(original.addr), None));
+    }
+}
+
+#[tokio::test]
 async fn new_address_is_dialed_while_old_link_looks_alive() {
     let founder = founder();
     let identity = member_of(&founder);

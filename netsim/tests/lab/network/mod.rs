@@ -1,6 +1,7 @@
 //! Tests of the cluster network. A lab is slow to start, so each test runs several checks in one.
 
 mod changes;
+mod manual_changes;
 mod names;
 mod nodes;
 mod traffic;
@@ -175,6 +176,13 @@ const FAULTS: &[Check] = checks![
     nodes::leave_removes_devices_routes_rules_and_daemon,
 ];
 
+const MANUAL_CHANGES: &[Check] = checks![
+    manual_changes::renamed_paused_and_disconnected_containers_are_repaired,
+    manual_changes::pruned_container_image_and_network_are_restored,
+    manual_changes::engine_swarm_mode_does_not_disturb_tasks,
+    manual_changes::new_address_is_announced_or_reported,
+];
+
 const PLANNED_CHANGES: &[Check] = checks![changes::no_request_between_services_fails];
 
 #[test]
@@ -185,6 +193,11 @@ fn tasks_reach_and_resolve_only_their_own_networks() {
 #[test]
 fn network_recovers_from_faults_and_excludes_former_members() {
     run(Cluster::up(3), FAULTS);
+}
+
+#[test]
+fn nodes_follow_manual_changes() {
+    run(Cluster::up(3), MANUAL_CHANGES);
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub fn power_cut_ends_daemon_and_node_reconnects(fixture: &Fixture) {
 
 /// Waits until all nodes are ready and their tasks of `web` reach each other. Tasks may still be
 /// replaced in the meantime.
-fn wait_recovered(fixture: &Fixture) {
+pub fn wait_recovered(fixture: &Fixture) {
     let script = "set -- $(nslookup -type=a tasks.web | sed -n 's/^Address: //p'); test $# = 3 || exit 1; \
                   for task; do timeout 2 wget -qO- http://$task:5000/ || exit 1; done";
     fixture.wait_ready(1, 3);

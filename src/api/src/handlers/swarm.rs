@@ -6,7 +6,7 @@ use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, handlers::peer, render, swarm_settings};
 use peer_api_types::{CaConfig, EmptyResponse, ErrorCode, SwarmSpec, UnlockKeyResponse};
-use peer_core::io::Request as CoreRequest;
+use peer_core::io::{Request as CoreRequest, RequestError};
 
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
@@ -74,7 +74,7 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
         // The agent shut down before it replied, so the node has left.
         Err(error)
             if error.code() == ErrorCode::Unavailable
-                && api.backend.snapshot(SnapshotScope::CLUSTER).await.is_err() =>
+                && matches!(api.backend.snapshot(SnapshotScope::CLUSTER).await, Err(RequestError::Stopping)) =>
         {
             response::ok(&EmptyResponse {})
         }

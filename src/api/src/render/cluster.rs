@@ -87,7 +87,8 @@ pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> SwarmInfo {
 
 /// Returns the problems that need an operator's attention, most serious first.
 fn warnings(snapshot: &Snapshot) -> Vec<String> {
-    let mut warnings = Vec::new();
+    // These come first, because they can be the cause of the others.
+    let mut warnings = snapshot.agent_warnings.clone();
     if !snapshot.cluster.has_quorum {
         let missing = snapshot.nodes.iter().filter(|node| node.is_voter && node.liveness >= Liveness::Away);
         let missing: Vec<&str> =

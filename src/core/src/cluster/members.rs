@@ -72,6 +72,12 @@ impl Members {
         if node == self.me { Some(self.addr) } else { self.detector.member(node).map(|m| m.addr) }
     }
 
+    /// Changes this node's address and announces it.
+    pub fn set_address(&mut self, addr: SocketAddr, now: MonoTime) {
+        self.addr = addr;
+        self.detector.set_address(addr, now);
+    }
+
     /// Returns the other members that have not been removed, sorted by id.
     pub fn others(&self) -> impl Iterator<Item = Member> {
         self.detector.members().filter(|m| m.node != self.me && !self.removed.contains(&m.node))

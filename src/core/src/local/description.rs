@@ -12,6 +12,7 @@ use peer_model::service::Service;
 use peer_model::time::Now;
 use peer_store::Store;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 /// The current description of this node. A node is the only writer of its description.
 pub struct LocalDescription {
@@ -72,9 +73,9 @@ impl LocalDescription {
             (EngineState::Unreachable(_), EngineState::Ready) => {
                 outbox.warn("the engine is reachable again");
             }
-            (old, EngineState::Unreachable(reason)) if *old != state => {
-                outbox.warn(format!("the engine is unreachable: {reason}; its containers are left unchanged"))
-            }
+            (old, EngineState::Unreachable(reason)) if *old != state => outbox.warn(format!(
+                "the engine is unreachable: {reason}; if it stays unreachable, this node's tasks are replaced"
+            )),
             _ => {}
         }
         self.description.engine = state;
@@ -86,6 +87,12 @@ impl LocalDescription {
             self.description.memory_bytes = info.memory_bytes;
             self.description.engine_labels = info.labels;
         }
+        self.write(store, now);
+    }
+
+    /// Records the node's new address.
+    pub fn set_address(&mut self, addr: SocketAddr, store: &mut Store, now: Now) {
+        self.description.addr = addr;
         self.write(store, now);
     }
 

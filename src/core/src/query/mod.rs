@@ -346,6 +346,37 @@ impl<'a> Query<'a> {
         self.cluster.store.task(id).map(|task| cluster_events::change_id(task.revision))
     }
 
+    /// Returns a node's hostname, or its id if its description has not arrived.
+    pub fn hostname(&self, node: NodeId) -> String {
+        self.cluster.store.hostname(node)
+    }
+
+    /// Returns true if the node was removed from the cluster.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.cluster.members.is_removed(node)
+    }
+
+    /// Returns a task's short name, such as `web.1`.
+    pub fn task_name(&self, id: TaskId) -> Option<String> {
+        let (store, task) = (&self.cluster.store, self.cluster.store.task(id)?);
+        let service = store.service(task.service).map(|service| &service.name);
+        let service = service.or_else(|| Some(&self.cluster.specs.get(task.revision)?.name))?;
+        Some(match task.slot {
+            Slot::Replica(slot) => format!("{service}.{slot}"),
+            Slot::Node(node) => format!("{service}.{}", store.hostname(node)),
+        })
+    }
+
+    /// Returns the ids and names of all nodes and services, and of this node's tasks.
+    pub fn names(&self) -> Vec<(String, String)> {
+        let store = &self.cluster.store;
+        let hostname = |node: NodeId| Some((node.to_string(), store.description(node)?.hostname.clone()));
+        let services = store.services().map(|service| (service.id.to_string(), service.name.clone()));
+        let task_name = |task: &Task| Some((task.id.to_string(), self.task_name(task.id)?));
+        let tasks = store.tasks_on(self.cluster.me()).filter_map(task_name);
+        store.nodes().into_iter().filter_map(hostname).chain(services).chain(tasks).collect()
+    }
+
     /// Returns the task that an engine operation belongs to.
     pub fn task_of(&self, op: OpId) -> Option<TaskId> {
         self.worker.task_of(op)

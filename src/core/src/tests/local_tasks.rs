@@ -58,6 +58,7 @@ fn engine_outage_and_recovery_are_each_logged_once() {
     for event in [unreachable(), unreachable(), reachable(), reachable(), unreachable()] {
         node.handle(event);
     }
-    let warning = "the engine is unreachable: connection refused; its containers are left unchanged";
+    let warning =
+        "the engine is unreachable: connection refused; if it stays unreachable, this node's tasks are replaced";
     assert_eq!(node.warnings, [warning, "the engine is reachable again", warning]);
 }

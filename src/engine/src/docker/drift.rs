@@ -3,7 +3,8 @@
 //! The worker handles containers that have exited or disappeared. The other changes are specific to
 //! Docker, so the driver checks each container list for them:
 //!
-//! - A renamed container gets its name back, because its files and its API socket are stored by name.
+//! - A renamed container gets its name back, because its files and its API socket are stored by
+//!   name.
 //! - A paused container is resumed after [`MAX_PAUSE`], because it still receives traffic.
 //! - A container that has lost a network or its address is reported as unhealthy, and is replaced.
 //! - The secrets and the API socket of a removed container are deleted.
@@ -28,7 +29,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// How long a list waits for renames.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Lists a container's networks as `NAME=ADDRESS,...`. The address is empty if the engine assigns it.
+/// Lists a container's networks as `NAME=ADDRESS,...`. The address is empty if the engine assigns
+/// it.
 pub fn networks_label(networks: &[ResolvedNetwork]) -> String {
     let entry = |network: &ResolvedNetwork| {
         let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
@@ -75,7 +77,8 @@ impl DriftTracker {
         self.histories().retain(|_, history| history.name != name);
     }
 
-    /// Compares a list of the agent's containers with their labels and history, and logs new changes.
+    /// Compares a list of the agent's containers with their labels and history, and logs new
+    /// changes.
     fn detect(&self, listed: &[ContainerSummary], now: Instant) -> Drift {
         let mut histories = self.histories();
         let (mut unlisted, mut drift) = (std::mem::take(&mut *histories), Drift::default());
@@ -147,8 +150,8 @@ fn lost_network<'a>(summary: &'a ContainerSummary, history: &mut ContainerHistor
 }
 
 impl DockerEngine {
-    /// Repairs the manual changes that a list of the owner's containers shows, and updates the list.
-    /// Returns the ids of the containers that must be replaced.
+    /// Repairs the manual changes that a list of the owner's containers shows, and updates the
+    /// list. Returns the ids of the containers that must be replaced.
     pub(super) async fn repair_drift(
         &self,
         owner: ContainerOwner,

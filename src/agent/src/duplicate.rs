@@ -1,0 +1,123 @@
+//! Handling of a copied data directory. The transport decides which agent keeps the identity.
+//!
+//! An agent introduces itself to the members before it executes any effect, so a copy normally
+//! starts no container. A refused agent stops driving its core, which would otherwise act as a
+//! partitioned node. It stays up to return the reason to clients, because an agent that exits is
+//! restarted, and would take over as soon as the original restarts.
+
+use crate::event_loop::{Drivers, Inputs};
+use peer_api::agent_handle::{AgentCondition, Command};
+use peer_core::Core;
+use peer_core::io::{Request, RequestError, WriteReceipt};
+use peer_model::engine::{ContainerState, EngineEvent, EngineOp, OpId};
+use peer_model::ids::NodeId;
+use peer_model::spec::DEFAULT_STOP_GRACE;
+use peer_model::wire::message::MemberState;
+use peer_transport::{DUPLICATE_REPORT_INTERVAL, Net, Refusal};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// How long a starting agent waits for the first member's response. It then runs its tasks anyway.
+const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of members that a starting agent dials at once.
+const MAX_INTRODUCTIONS: usize = 32;
+/// The id of a refused agent's engine operations. Their results are ignored.
+const UNTRACKED_OP: OpId = OpId(u64::MAX);
+
+/// Returns the other nodes' addresses, each with a flag that is true if the node was last seen
+/// down. The member table is saved only periodically, so the nodes' descriptions complete it.
+fn other_nodes(core: &Core, me: NodeId) -> BTreeMap<NodeId, (SocketAddr, bool)> {
+    let described =
+        core.query().nodes().into_iter().filter_map(|node| Some((node.id, (node.description?.addr, false))));
+    let members = core.query().member_table().into_iter();
+    let members = members.map(|member| (member.node, (member.addr, member.state == MemberState::Down)));
+    described.chain(members).filter(|(node, _)| *node != me).collect()
+}
+
+/// Waits until a member has accepted or refused this agent, or until no member has responded.
+pub(super) fn introduce(core: &Core, me: NodeId, net: Net) -> impl Future<Output = ()> + use<> {
+    let members = other_nodes(core, me).into_iter().filter(|(_, (_, is_down))| !is_down);
+    let members: Vec<_> = members.take(MAX_INTRODUCTIONS).map(|(node, (addr, _))| (node, addr)).collect();
+    async move {
+        // If this agent is a duplicate, a member refuses it later.
+        let _ = tokio::time::timeout(INTRODUCTION_TIMEOUT, net.introduce(members)).await;
+    }
+}
+
+/// Returns a warning for each refused agent that is running.
+pub(super) fn warnings(core: &Core, net: &Net, me: NodeId) -> Vec<String> {
+    let describe = |(node, addr)| {
+        let hostname = core.query().hostname(node);
+        let subject = if node == me { format!("this node ({hostname})") } else { format!("node {hostname}") };
+        format!(
+            "the agent at {addr} uses a copy of the data directory of {subject}, so it was refused and runs no tasks: run `peer status` on that machine for the next steps"
+        )
+    };
+    net.duplicates().into_iter().map(describe).collect()
+}
+
+/// An agent that the cluster has refused.
+pub(super) struct RefusedAgent {
+    /// The agents that receive reports: the other members and the original.
+    recipients: Vec<(NodeId, SocketAddr)>,
+    /// Whether this agent has run tasks. If not, the node's containers on its engine may belong to
+    /// the original, on the same machine.
+    has_run_tasks: bool,
+}
+
+impl RefusedAgent {
+    /// Logs the refusal, and makes it the response to all clients.
+    pub fn new(core: &Core, me: NodeId, refusal: Refusal, has_run_tasks: bool, condition: &AgentCondition) -> Self {
+        let error = RequestError::DuplicateNode { active: refusal.active };
+        tracing::error!(by = %refusal.by, "{error}");
+        condition.fail(error);
+        let others = other_nodes(core, me).into_iter().map(|(node, (addr, _))| (node, addr));
+        let recipients = others.chain([(me, refusal.active)]).collect();
+        Self { recipients, has_run_tasks }
+    }
+
+    /// Stops the tasks and the traffic of this agent, and runs until the agent is stopped.
+    pub async fn run(self, drivers: &mut Drivers, inputs: &mut Inputs, stop: &CancellationToken) {
+        inputs.mesh.close();
+        inputs.network.close();
+        if self.has_run_tasks {
+            drivers.engine.submit(UNTRACKED_OP, EngineOp::List);
+        }
+        if let Some(router) = drivers.router.take() {
+            // The tunnel has the original's key, so it would attract the original's traffic.
+            router.uninstall().await;
+        }
+        drivers.mesh.apply(u64::MAX, std::sync::Arc::default());
+        let mut report = tokio::time::interval(DUPLICATE_REPORT_INTERVAL);
+        report.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = report.tick() => {
+                    self.recipients.iter().for_each(|(node, addr)| drivers.net.report_duplicate(*node, *addr));
+                }
+                Some(event) = inputs.engine.recv() => self.stop_containers(event, drivers),
+                Some(command) = inputs.commands.recv() => {
+                    // The clients of all other commands receive the refusal.
+                    if let Command::Request(Request::Stop, _, reply) = command {
+                        let receipt = WriteReceipt { id: String::new(), index: Default::default(), warnings: Vec::new() };
+                        // The client may have disconnected.
+                        let _ = reply.send(Ok(receipt));
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Stops the running containers in a listing. They are not removed, so their data is kept.
+    fn stop_containers(&self, event: EngineEvent, drivers: &Drivers) {
+        let (EngineEvent::Observed(containers), true) = (event, self.has_run_tasks) else { return };
+        for container in containers.into_iter().filter(|c| matches!(c.state, ContainerState::Running { .. })) {
+            let stop = EngineOp::Stop { name: container.name, signal: None, grace: DEFAULT_STOP_GRACE };
+            drivers.engine.submit(UNTRACKED_OP, stop);
+        }
+    }
+}
