@@ -231,7 +231,8 @@ fn load_plan(text: &str, plan_args: &PlanArgs) -> Result<Plan> {
         inject_bug(name)?;
     }
     let read = || -> Result<Plan> { Ok(Plan::parse(&std::io::read_to_string(std::fs::File::open(text)?)?)?) };
-    read().with_context(|| format!("{text} is neither a seed nor a readable plan file"))
+    let plan = read().with_context(|| format!("{text} is neither a seed nor a readable plan file"))?;
+    Ok(Plan { without_exemption: plan_args.without_exemption.or(plan.without_exemption), ..plan })
 }
 
 fn generate_plan(seed: u64, plan_args: &PlanArgs) -> Result<Plan> {

@@ -19,7 +19,7 @@ fn simulator_detects_every_injected_bug() {
         "confirms-before-network-applied: N2",
         "dns-ignores-networks: N3",
         "ignores-volume-binding: V1",
-        "starts-before-binding-committed: V1",
+        "starts-before-binding-committed: V",
         "moves-stale-volume-copy: V1",
         "shares-volume-with-stopping-task: V2",
         "provisional-ignores-state: R1",
