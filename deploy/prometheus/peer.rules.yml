@@ -75,6 +75,13 @@ groups:
         annotations:
           summary: "The update of {{ $labels.service }} is paused"
           description: "`peer service ps {{ $labels.service }}` shows the cause. Then update again, or run `peer service rollback {{ $labels.service }}`."
+      - alert: PeerVolumeUnavailable
+        expr: max by (job, volume, node) (peer_volume_unavailable) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Volume {{ $labels.volume }} is on {{ $labels.node }}, which is unavailable"
+          description: "Its task is waiting. Restore the node, or see `peer volume import --help` and `peer volume release --help`."
       - alert: PeerEngineErrors
         expr: sum by (job, instance, call) (rate(peer_engine_call_errors_total[5m])) > 0.1
         for: 5m

@@ -30,3 +30,4 @@ mod snapshots;
 mod standby;
 mod top;
 mod transport;
+mod volumes;

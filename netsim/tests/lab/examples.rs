@@ -13,7 +13,7 @@ const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples");
 const NODES: [usize; 3] = [1, 2, 3];
 
 /// Builds the images. Skips the test and returns `None` if that is not possible.
-fn build_images(names: &[&str]) -> Option<()> {
+pub fn build_images(names: &[&str]) -> Option<()> {
     let built = match Lab::missing_prerequisite() {
         Some(reason) => Err(reason),
         None => example_images::build(names).map_err(|error| error.to_string()),

@@ -19,3 +19,4 @@ mod network;
 mod security;
 mod setup_teardown;
 mod support;
+mod volumes;

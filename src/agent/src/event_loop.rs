@@ -6,6 +6,7 @@ use peer_api::agent_handle::Command;
 use peer_api::events::EventLog;
 use peer_api::logs::{self, LogService};
 use peer_api::network_probe::{self, ProbeService};
+use peer_api::volumes::{self, VolumeService};
 use peer_core::Core;
 use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Notice, Reply, Request, RequestId};
 use peer_dashboard::node_stats::{self, NodeStats};
@@ -53,6 +54,7 @@ pub struct StreamHandlers {
     pub logs: LogService,
     pub node_stats: NodeStats,
     pub probes: ProbeService,
+    pub volumes: VolumeService,
 }
 
 /// The queues from which the loop receives events.
@@ -235,13 +237,14 @@ impl EventLoop {
 
     /// Passes an incoming stream to the handler that its first byte selects.
     fn dispatch_stream(&self, from: NodeId, send: quinn::SendStream, mut recv: quinn::RecvStream) {
-        let (mesh, StreamHandlers { logs, node_stats, probes }) =
+        let (mesh, StreamHandlers { logs, node_stats, probes, volumes }) =
             (self.drivers.mesh.clone(), self.drivers.streams.clone());
         tokio::spawn(async move {
             match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
                 Ok(Ok(logs::STREAM_KIND)) => logs.serve(send, recv).await,
                 Ok(Ok(node_stats::STREAM_KIND)) => node_stats.serve(send, recv).await,
                 Ok(Ok(network_probe::STREAM_KIND)) => probes.serve(send, recv).await,
+                Ok(Ok(volumes::STREAM_KIND)) => volumes.serve(send, recv).await,
                 Ok(Ok(byte)) => match peer_mesh::TunnelKind::from_byte(byte) {
                     Some(kind) => mesh.accept_tunnel(kind, from, send, recv),
                     None => tracing::debug!(%from, byte, "ignoring a stream of an unknown kind"),

@@ -34,12 +34,14 @@ use peer_api::agent_handle::AgentHandle;
 use peer_api::events::EventLog;
 use peer_api::logs::{LogService, LogSource};
 use peer_api::network_probe::ProbeService;
+use peer_api::volumes::VolumeService;
 use peer_api::{Api, ModeSwitch};
 use peer_core::Core;
 use peer_core::inspect::PersistedState;
 use peer_core::io::{Boot, Request};
 use peer_dashboard::node_stats::NodeStats;
 use peer_dashboard::{DashboardServer, DashboardSources, MetricsRecorder, NoticeCounters};
+use peer_engine::volumes::Volumes;
 use peer_engine::{AnyEngine, Bridges};
 use peer_identity::metrics_token::MetricsKey;
 use peer_identity::secret_cipher::SecretCipher;
@@ -224,6 +226,8 @@ impl Agent {
                 docker.provide_api(&config.socket);
             }
             let logs = LogService::new(engine.clone(), owner, net.clone(), stop.clone());
+            let volumes = Volumes::new(engine.clone(), owner);
+            let volumes = VolumeService::new(owner.node, volumes, handle.clone(), net.clone(), stop.clone());
             let bridges = engine.bridges(owner);
             let attachments = cluster_network::start_bridges(&config, bridges.as_ref(), router.clone(), stop.clone());
             let engine = peer_engine::spawn(engine, owner, engine_sink, stop.clone());
@@ -256,7 +260,7 @@ impl Agent {
                 clock.clone(),
                 dashboard_url.clone(),
                 cipher.clone(),
-                (log_source, Arc::new(probes.clone())),
+                (log_source, Arc::new(probes.clone()), Arc::new(volumes.clone())),
                 events.clone(),
                 (mesh.clone(), data_plane_description, bridges.clone()),
             );
@@ -267,7 +271,7 @@ impl Agent {
                 None => serve_api(&config, api).await?,
             }
             let agent_net = net.clone();
-            let streams = StreamHandlers { logs, node_stats, probes };
+            let streams = StreamHandlers { logs, node_stats, probes, volumes };
             let drivers = Drivers { net, disk, engine, mesh, router, bridges, cipher, streams, dir };
             let observers = Observers { counters, metrics, events, trace };
             let inputs = Inputs {
@@ -388,7 +392,7 @@ fn api_dependencies(
     clock: Clock,
     dashboard_url: Option<String>,
     cipher: Arc<SecretCipher>,
-    (logs, routers): (Arc<dyn LogSource>, Arc<ProbeService>),
+    (logs, routers, volumes): (Arc<dyn LogSource>, Arc<ProbeService>, Arc<VolumeService>),
     events: EventLog,
     (mesh, data_plane_description, bridges): (Arc<dyn DataPlane>, String, Option<Bridges>),
 ) -> peer_api::ApiDependencies {
@@ -405,6 +409,7 @@ fn api_dependencies(
         dashboard_link: dashboard_url,
         mesh,
         routers,
+        volumes,
         mesh_description: data_plane_description,
         bridges,
     }

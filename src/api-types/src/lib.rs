@@ -33,6 +33,7 @@ pub mod swarm;
 pub mod system;
 pub mod task;
 pub mod token;
+pub mod volume;
 
 mod serde_support;
 #[cfg(test)]
@@ -59,6 +60,7 @@ pub use swarm::*;
 pub use system::*;
 pub use task::*;
 pub use token::*;
+pub use volume::*;
 
 /// Percent-encodes `text` for use as one path segment or one query value.
 pub fn percent_encode(text: &str) -> String {

@@ -9,7 +9,7 @@ use peer_core::Core;
 use peer_core::io::{Reply, Request, RequestError};
 use peer_core::view::{
     ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError, RevisionView, ServiceView,
-    TaskView,
+    TaskView, VolumeView,
 };
 use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::network::{Ipv4Net, OverlayAttachment};
@@ -32,19 +32,23 @@ pub struct SnapshotScope {
     pub nodes: bool,
     /// Include networks.
     pub networks: bool,
+    /// Include the bindings of volumes.
+    pub volumes: bool,
 }
 
 impl SnapshotScope {
     /// Only the cluster summary.
-    pub const CLUSTER: Self = Self { services: false, tasks: false, nodes: false, networks: false };
+    pub const CLUSTER: Self = Self { services: false, tasks: false, nodes: false, networks: false, volumes: false };
     /// The cluster summary and the networks.
     pub const NETWORKS: Self = Self { networks: true, ..Self::CLUSTER };
     /// The cluster summary, the services and the networks.
     pub const SERVICES: Self = Self { services: true, ..Self::NETWORKS };
     /// The cluster summary and the nodes.
     pub const NODES: Self = Self { nodes: true, ..Self::CLUSTER };
+    /// The cluster summary, the nodes and the bindings of volumes.
+    pub const VOLUMES: Self = Self { volumes: true, ..Self::NODES };
     /// Everything.
-    pub const ALL: Self = Self { services: true, tasks: true, nodes: true, networks: true };
+    pub const ALL: Self = Self { services: true, tasks: true, nodes: true, networks: true, volumes: true };
 }
 
 /// This node's view of the cluster at one instant.
@@ -61,6 +65,8 @@ pub struct Snapshot {
     pub nodes: Vec<NodeView>,
     /// All cluster networks, starting with the ingress network. Empty unless requested.
     pub networks: Vec<NetworkView>,
+    /// The bindings of volumes, ordered by name. Empty unless requested.
+    pub volumes: Vec<VolumeView>,
     /// The cluster summary.
     pub cluster: ClusterView,
     /// The state of the cluster network on this node.
@@ -76,6 +82,7 @@ impl Snapshot {
             tasks: if scope.tasks { core.query().tasks() } else { Vec::new() },
             nodes: if scope.nodes { core.query().nodes() } else { Vec::new() },
             networks: if scope.networks { core.query().networks() } else { Vec::new() },
+            volumes: if scope.volumes { core.query().volumes() } else { Vec::new() },
             cluster: core.query().cluster(),
             network_status: core.query().network_status(),
         };
@@ -86,6 +93,17 @@ impl Snapshot {
     /// Returns the node with this id.
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Returns the hostname of a node, or its id if the node is unknown or was removed.
+    pub fn hostname(&self, id: NodeId) -> String {
+        let description = self.node(id).and_then(|node| node.description.as_ref());
+        description.map_or_else(|| id.to_string(), |description| description.hostname.clone())
+    }
+
+    /// Returns the binding of the volume with this name.
+    pub fn volume(&self, name: &str) -> Option<&VolumeView> {
+        self.volumes.iter().find(|volume| volume.binding.name == name)
     }
 
     /// Returns the network with this id.

@@ -10,8 +10,8 @@
 //! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
 //!   read their input with `request`, `filters`, `lookup` and `swarm_settings`.
 //! - Responses: `render` and `response`. [`request_id`] links a response to its log lines.
-//! - Data sources: `backend` and [`agent_handle`] for the core, [`events`], [`logs`] and
-//!   [`network_probe`].
+//! - Data sources: `backend` and [`agent_handle`] for the core, [`events`], [`logs`],
+//!   [`network_probe`] and [`volumes`].
 
 #![allow(
     clippy::disallowed_methods,
@@ -40,11 +40,13 @@ mod swarm_settings;
 #[cfg(test)]
 mod tests;
 pub mod tls_listener;
+pub mod volumes;
 
 use crate::agent_handle::AgentHandle;
 use crate::events::EventLog;
 use crate::logs::LogSource;
 use crate::network_probe::Routers;
+use crate::volumes::{NameLocks, VolumeNodes};
 use backend::Backend;
 pub use backend::{Snapshot, SnapshotScope};
 pub use mode_switch::ModeSwitch;
@@ -107,6 +109,8 @@ pub struct ApiDependencies {
     pub mesh: Arc<dyn DataPlane>,
     /// Reads the state of this node's router and runs probes on any node's router.
     pub routers: Arc<dyn Routers>,
+    /// Reads and writes the volumes of any node.
+    pub volumes: Arc<dyn VolumeNodes>,
     /// A human-readable description of the data plane.
     pub mesh_description: String,
     /// Creates local bridges for standalone containers on cluster networks. `None` without a Docker
@@ -146,6 +150,8 @@ pub struct Api {
     pub(crate) engine: Option<EngineProxy>,
     pub(crate) deps: ApiDependencies,
     pub(crate) agent_version: String,
+    /// The volumes whose transfer this node is coordinating.
+    pub(crate) transfers: NameLocks,
     pub(crate) stop: CancellationToken,
 }
 
@@ -166,6 +172,7 @@ impl Api {
             engine: config.engine.clone().map(|path| EngineProxy::new(path, stop.clone())),
             deps,
             agent_version: config.agent_version.clone(),
+            transfers: NameLocks::default(),
             stop,
         }
     }

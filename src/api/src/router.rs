@@ -2,7 +2,7 @@
 
 use super::handlers::{
     cert, cluster_network, events, logs, network, node, object, peer, rebalance, service, standalone, swarm, system,
-    task,
+    task, volume,
 };
 use super::request::{self, ParsedRequest};
 use super::request_id;
@@ -73,8 +73,11 @@ async fn respond(api: Arc<Api>, method: Method, request: Request) -> Response {
     }
 }
 
-async fn handle_agent_path(api: &Api, segments: &[&str], request: Request) -> ApiResult {
+async fn handle_agent_path(api: &Arc<Api>, segments: &[&str], request: Request) -> ApiResult {
     let method = request.method().clone();
+    if let ("POST", ["peer", "volumes", name, "import"]) = (method.as_str(), segments) {
+        return volume::import(api, name, request).await;
+    }
     // Read the whole body even if it is unused. Responding while the client is still sending breaks
     // its connection.
     let call = ParsedRequest::read(request).await?;
@@ -97,7 +100,7 @@ pub(super) fn check_version(call: &ParsedRequest) -> Result<(), ApiError> {
     }
 }
 
-async fn route(api: &Api, method: &str, segments: &[&str], call: &ParsedRequest) -> ApiResult {
+async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedRequest) -> ApiResult {
     match (method, segments) {
         ("GET" | "HEAD", ["_ping"]) => system::ping(api.engine.as_ref(), "active/manager").await,
         ("GET", ["version"]) => system::version(api.engine.as_ref(), &api.agent_version, || api.api_version()).await,
@@ -150,6 +153,11 @@ async fn route(api: &Api, method: &str, segments: &[&str], call: &ParsedRequest)
         ("POST", ["peer", "configs", reference, "renew"]) => {
             object::renew(api, ObjectKind::Config, reference, call).await
         }
+        ("GET", ["peer", "volumes"]) => volume::list(api, call).await,
+        ("GET", ["peer", "volumes", name]) => volume::inspect(api, name).await,
+        ("POST", ["peer", "volumes", name, "release"]) => volume::release(api, name).await,
+        ("POST", ["peer", "volumes", name, "move"]) => volume::move_to_node(api, name, call).await,
+        ("POST", ["peer", "volumes", name, "export"]) => volume::export(api, name, call).await,
         ("GET", ["peer", "certs"]) => cert::list(api).await,
         ("POST", ["peer", "certs"]) => cert::issue(api, call).await,
         ("POST", ["peer", "certs", name, "revoke"]) => cert::revoke(api, name, call).await,

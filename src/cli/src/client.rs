@@ -5,7 +5,8 @@
 
 use super::error::CliError;
 use super::remote::{RemoteAgent, TlsFiles};
-use http_body_util::{BodyExt, Full, Limited};
+use super::volume::Upload;
+use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
@@ -41,6 +42,8 @@ enum Transport {
     Socket(PathBuf),
     Remote(RemoteAgent),
 }
+
+type RequestBody = Either<Full<Bytes>, Upload>;
 
 /// A connection over either transport.
 trait AsyncStream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -158,7 +161,7 @@ fn already_exists_hint(existing: Option<&ResourceRef>) -> String {
 pub fn no_such(noun: &str, name: &str) -> CliError {
     let error = CliError::new(format!("no such {noun}: {name}"));
     match noun {
-        "service" | "node" | "secret" | "config" | "stack" | "network" => {
+        "service" | "node" | "secret" | "config" | "stack" | "network" | "volume" => {
             error.hint(format!("list them with: peer {noun} ls"))
         }
         _ => error,
@@ -259,8 +262,27 @@ impl Client {
     /// Sends a GET request and returns the body as a stream. Only the response headers have a
     /// timeout.
     pub(crate) async fn stream(&self, path: &str) -> ApiResult<ResponseStream> {
-        let opening = self.open(Method::GET, path, None, None);
-        let opened = tokio::time::timeout(TIMEOUT, opening).await.unwrap_or_else(|_| Err(timeout_error(TIMEOUT)));
+        self.open_stream(build_request(Method::GET, path, None, None)?, TIMEOUT).await
+    }
+
+    /// Like [`Self::stream`], for a POST request that may upload a tar archive.
+    pub(crate) async fn post_stream(
+        &self,
+        path: &str,
+        archive: Option<Upload>,
+        timeout: Duration,
+    ) -> ApiResult<ResponseStream> {
+        let mut request = build_request(Method::POST, path, None, None)?;
+        if let Some(archive) = archive {
+            *request.body_mut() = Either::Right(archive);
+            request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
+        }
+        self.open_stream(request, timeout).await
+    }
+
+    async fn open_stream(&self, request: Request<RequestBody>, timeout: Duration) -> ApiResult<ResponseStream> {
+        let opened =
+            tokio::time::timeout(timeout, self.open(request)).await.unwrap_or_else(|_| Err(timeout_error(timeout)));
         let (response, connection) = opened?;
         let content_type = response.headers().get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
         let multiplexed = content_type == Some("application/vnd.docker.multiplexed-stream");
@@ -276,10 +298,7 @@ impl Client {
 
     async fn open(
         &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-        auth: Option<&str>,
+        request: Request<RequestBody>,
     ) -> ApiResult<(Response<Incoming>, JoinHandle<hyper::Result<()>>)> {
         let unreachable = |error| ApiError::Unreachable { error, sent: false };
         let stream: Box<dyn AsyncStream> = match &self.transport {
@@ -294,10 +313,7 @@ impl Client {
             .map_err(|error| connection_lost(&error))?;
         // This task ends with the request. Its errors are reported through `sender`.
         let connection = tokio::spawn(connection);
-        let response = sender
-            .send_request(build_request(method, path, body, auth)?)
-            .await
-            .map_err(|error| connection_lost(&error))?;
+        let response = sender.send_request(request).await.map_err(|error| connection_lost(&error))?;
         Ok((response, connection))
     }
 
@@ -321,7 +337,7 @@ impl Client {
         body: Option<&Value>,
         auth: Option<&str>,
     ) -> ApiResult<String> {
-        let (response, connection) = self.open(method, path, body, auth).await?;
+        let (response, connection) = self.open(build_request(method, path, body, auth)?).await?;
         let status = response.status();
         let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         connection.abort();
@@ -379,9 +395,9 @@ fn build_request(
     path: &str,
     body: Option<&Value>,
     auth: Option<&str>,
-) -> ApiResult<Request<Full<Bytes>>> {
+) -> ApiResult<Request<RequestBody>> {
     let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-    let mut request = Request::new(Full::new(bytes));
+    let mut request = Request::new(Either::Left(Full::new(bytes)));
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().map_err(|error: hyper::http::uri::InvalidUri| request_error(path, &error))?;
     request.headers_mut().insert(HOST, HeaderValue::from_static("peer"));

@@ -9,7 +9,7 @@ use super::remote::TlsFiles;
 use clap::{Arg, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
-use peer_api_types::{Network, Node, Object, Scope, Service};
+use peer_api_types::{Network, Node, Object, Scope, Service, VolumeList};
 use peer_compose::NAMESPACE_LABEL;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -75,6 +75,7 @@ enum NameKind {
     Secret,
     Config,
     Stack,
+    Volume,
 }
 
 impl NameKind {
@@ -86,6 +87,7 @@ impl NameKind {
             ("SERVICE=N", _) => Some(Self::ServiceScale),
             ("NODE", _) => Some(Self::Node),
             ("NETWORK", _) => Some(Self::Network),
+            ("VOLUME", _) => Some(Self::Volume),
             ("STACK", _) => Some(Self::Stack),
             ("SECRET", _) => Some(Self::Secret),
             ("CONFIG", _) => Some(Self::Config),
@@ -108,6 +110,11 @@ impl NameKind {
             Self::Secret => runtime.block_on(fetch_names(&client, "/secrets", Object::name)),
             Self::Config => runtime.block_on(fetch_names(&client, "/configs", Object::name)),
             Self::Stack => runtime.block_on(fetch_names(&client, "/services", stack_name)),
+            Self::Volume => {
+                let list: VolumeList =
+                    runtime.block_on(client.get_with_timeout("/peer/volumes", None, FETCH_TIMEOUT)).ok()?;
+                Some(list.volumes.into_iter().map(|volume| volume.name).collect())
+            }
         }
     }
 }

@@ -4,8 +4,8 @@
 //! not depend on the core. Flags and tables match the docker CLI, so that existing scripts keep
 //! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
-//! - Commands: `service`, `stack`, `node`, `network`, `secret_config`, `cluster`, `leave`, `cert`,
-//!   `mesh`, `events`, `top` and `completions`.
+//! - Commands: `service`, `stack`, `node`, `network`, `volume`, `secret_config`, `cluster`,
+//!   `leave`, `cert`, `mesh`, `events`, `top` and `completions`.
 //! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
 //!   `peer` lacks, and `completer` completes names in the shell.
 //! - API access: `client` sends the requests, and `remote` connects over TLS.
@@ -51,6 +51,7 @@ mod testing;
 mod top;
 mod units;
 mod unsupported_flags;
+mod volume;
 
 pub use client::{ApiError, Client, default_agent_socket, default_data_dir, parse_socket_path};
 pub use console::Console;
@@ -100,6 +101,8 @@ enum Command {
     Node(node::NodeCommand),
     #[command(subcommand)]
     Network(network::NetworkCommand),
+    #[command(subcommand)]
+    Volume(volume::VolumeCommand),
     #[command(subcommand)]
     Mesh(mesh::MeshCommand),
     #[command(subcommand)]
@@ -157,7 +160,10 @@ fn run_client(command: Command, host: Option<&HostSpec>, command_tree: fn() -> c
             let client = Client::for_host(host)?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
-            runtime.block_on(run_client_command(command, &client, &mut console))
+            let result = runtime.block_on(run_client_command(command, &client, &mut console));
+            // Do not wait for a read of standard input that is still blocked.
+            runtime.shutdown_background();
+            result
         }
     }
 }
@@ -169,6 +175,7 @@ async fn run_client_command(command: Command, client: &Client, console: &mut Con
         Command::Service(command) => service::run(command, client, console).await,
         Command::Node(command) => node::run(command, client, console).await,
         Command::Network(command) => network::run(&command, client, console).await,
+        Command::Volume(command) => volume::run(command, client, console).await,
         Command::Mesh(command) => mesh::run(command, client, console).await,
         Command::Stack(command) => stack::run(&command, client, console).await,
         Command::Secret(command) => secret_config::secret(&command, client, console).await,

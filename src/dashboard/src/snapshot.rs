@@ -6,7 +6,7 @@
 use crate::address_use::{self, AddressUse};
 use crate::node_stats::Usage;
 use peer_api::Snapshot;
-use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView};
+use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView, VolumeView};
 use peer_model::ids::NodeId;
 use peer_model::network::{Addresses, NetworkSupport};
 use peer_model::node::{EngineState, Liveness};
@@ -22,7 +22,7 @@ const CPU_STEP: u64 = 100;
 const MEMORY_STEP: u64 = 1 << 26;
 
 /// JSON values by key. The keys are `cluster`, `node/ID`, `usage/ID` (a node's resource usage),
-/// `network/ID`, `service/ID` and `task/ID`.
+/// `network/ID`, `volume/NAME`, `service/ID` and `task/ID`.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct DashboardSnapshot(pub BTreeMap<String, Value>);
 
@@ -40,6 +40,7 @@ impl DashboardSnapshot {
             let addresses = uses.get(&view.object.id).copied().unwrap_or_default();
             entries.insert(format!("network/{}", view.object.id), network(view, addresses));
         }
+        entries.extend(snapshot.volumes.iter().map(|v| (format!("volume/{}", v.binding.name), volume(v))));
         entries.extend(snapshot.services.iter().map(|s| (format!("service/{}", s.service.id), service(s))));
         entries.extend(snapshot.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))));
         Self(entries)
@@ -85,6 +86,16 @@ fn network(view: &NetworkView, addresses: AddressUse) -> Value {
         "attachable": subnet.is_some_and(|subnet| subnet.attachable),
         "used": addresses.used,
         "capacity": addresses.capacity,
+    })
+}
+
+fn volume(view: &VolumeView) -> Value {
+    json!({
+        "name": view.binding.name,
+        "node": view.hostname,
+        "available": view.is_available,
+        "activity": view.binding.hold.map(|hold| hold.purpose.participle()),
+        "services": view.services,
     })
 }
 
@@ -191,6 +202,7 @@ fn task(view: &TaskView) -> Value {
         "attempt": status.map_or(0, |s| s.attempt),
         "error": status.map(|s| s.error.clone()).filter(|e| !e.is_empty()),
         "note": Some(&view.task.message).filter(|m| !m.is_empty()),
+        "staleReason": view.stale_reason,
         "since": millis(status.map_or(view.task.created, |s| s.since)),
         "addresses": addresses(&view.task.addresses),
         "current": view.up_to_date,

@@ -7,9 +7,10 @@
 //!   notifications only trigger a new list.
 //! - `readiness` probes the port of a container that has no health check.
 //! - [`logs`] defines requests for container logs and their lines.
+//! - [`volumes`] lists named volumes and copies their content.
 //!
 //! This code is independent of services, slots and policies. It never modifies a container that
-//! lacks any of the owner's labels.
+//! lacks any of the owner's labels, except for the helper containers that it creates for volumes.
 //!
 //! # Terms
 //!
@@ -38,6 +39,7 @@ mod readiness;
 mod runner;
 #[cfg(test)]
 mod runner_tests;
+pub mod volumes;
 mod watch;
 
 pub use demo::DemoEngine;

@@ -347,6 +347,15 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     let (addr, token) = dashboard_link(&demo, 1);
     browser.open(&format!("http://{addr}/#token={token}")).await;
     browser.wait_until("two running cards", &format!("{} === 2", card_count("[data-state=running]"))).await;
+    let container =
+        json!({"Image": "demo/greeter:1", "Mounts": [{"Type": "volume", "Source": "data", "Target": "/data"}]});
+    let spec_json = json!({"Name": "db", "TaskTemplate": {"ContainerSpec": container}}).to_string();
+    demo.agent(0)
+        .unwrap()
+        .handle
+        .request(peer_core::io::Request::CreateService { spec_json, auth: None })
+        .await
+        .unwrap();
     let axe = load_axe();
     let views = [
         ("", "document.querySelector('.task')"),
@@ -354,6 +363,10 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
         ("service/greeters", "document.querySelector('[data-part=events] tbody tr')"),
         ("node/node2", "document.querySelector('[data-part=network] tbody tr')"),
         ("networks", "/ingress\\s+10\\./.test(document.querySelector('[data-part=networks] tbody')?.innerText)"),
+        (
+            "volumes",
+            "/data\\s+node\\d\\s+db\\s+bound/.test(document.querySelector('[data-part=volumes] tbody')?.innerText)",
+        ),
         ("voters", "document.querySelector('tbody tr')"),
         ("events", "document.querySelector('[data-part=events] tbody tr')"),
     ];

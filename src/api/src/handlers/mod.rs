@@ -15,3 +15,4 @@ pub mod standalone;
 pub mod swarm;
 pub mod system;
 pub mod task;
+pub mod volume;

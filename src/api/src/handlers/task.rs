@@ -83,7 +83,7 @@ fn predates_service_recreation(view: &TaskView) -> bool {
 /// Returns the lists that are needed to evaluate the filters.
 fn required_scope(filters: &Filters) -> SnapshotScope {
     let nodes = ["node", "_up-to-date"].iter().any(|filter| filters.values(filter).is_some());
-    SnapshotScope { tasks: true, services: filters.values("service").is_some(), nodes, networks: true }
+    SnapshotScope { tasks: true, services: filters.values("service").is_some(), nodes, networks: true, volumes: false }
 }
 
 fn matches(filters: &Filters, row: &TaskRow<'_>) -> bool {

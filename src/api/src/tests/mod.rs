@@ -12,6 +12,7 @@ use super::{Api, ApiConfig, ApiDependencies, serve, socket};
 use crate::events::EventLog;
 use crate::logs::{LogItem, LogLine, LogRequest, LogSource, LogStream};
 use crate::network_probe::{ProbeError, ProbeReport, Routers};
+use crate::volumes::{Connection, VolumeNodes};
 use fake::FakeAgent;
 use futures_util::future::{BoxFuture, ready};
 use peer_engine::{Bridges, DockerEngine};
@@ -48,6 +49,15 @@ impl LogSource for FakeLogs {
             out.try_send(LogItem::Line(LogLine { task: *task, stderr: number % 2 == 1, at_ns, text })).unwrap();
         }
         stream
+    }
+}
+
+/// Volume services that cannot be reached. The integration tests cover the real ones.
+struct UnreachableVolumes;
+
+impl VolumeNodes for UnreachableVolumes {
+    fn connect(&self, _: NodeId, _: SocketAddr) -> BoxFuture<'_, std::io::Result<Connection>> {
+        Box::pin(ready(Err(std::io::ErrorKind::NotConnected.into())))
     }
 }
 
@@ -127,6 +137,7 @@ impl Server {
             dashboard_link: Some("http://127.0.0.1:7373/#token=t".to_owned()),
             mesh: Arc::new(FakeDataPlane),
             routers: Arc::new(FakeRouters),
+            volumes: Arc::new(UnreachableVolumes),
             mesh_description: "userspace".to_owned(),
             bridges,
         };

@@ -268,5 +268,14 @@ pub fn snapshot() -> Snapshot {
         direct_port_warnings: Vec::new(),
     };
     let networks = vec![ingress()];
-    Snapshot { services: vec![web, db], pending: Vec::new(), tasks, nodes, networks, cluster, network_status }
+    Snapshot {
+        services: vec![web, db],
+        pending: Vec::new(),
+        tasks,
+        nodes,
+        networks,
+        volumes: Vec::new(),
+        cluster,
+        network_status,
+    }
 }

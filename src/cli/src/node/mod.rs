@@ -9,8 +9,9 @@ use super::list::{self, ListArgs, Row};
 use super::table::natural_cmp;
 use super::tasks;
 use super::units::capitalize;
+use super::volume;
 use clap::{Args, Subcommand};
-use peer_api_types::{Availability, Node, NodeSpec, NodeState, SystemInfo, UpdateResponse, percent_encode};
+use peer_api_types::{Availability, Node, NodeSpec, NodeState, SystemInfo, UpdateResponse, Volume, percent_encode};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes.
 const MAX_UPDATE_ATTEMPTS: usize = 4;
@@ -82,6 +83,7 @@ pub struct Ps {
 const UPDATE_EXAMPLES: &str = "\
 Examples:
   peer node update --availability drain node4      move its tasks to other nodes
+  peer node update --availability drain --move-volumes node4
   peer node update --availability active node4
   peer node update --label-add zone=east --label-rm old node4";
 
@@ -95,6 +97,9 @@ pub struct Update {
     /// Availability of the node: active, pause (no new tasks) or drain (no tasks)
     #[arg(long, value_name = "active|pause|drain", value_parser = ["active", "pause", "drain"], hide_possible_values = true)]
     availability: Option<String>,
+    /// Before a drain, move the volumes that are bound to the node; each task stops during its copy
+    #[arg(long)]
+    move_volumes: bool,
     /// Add or update a node label
     #[arg(long, value_name = "KEY=VALUE", value_parser = super::service::parse_pair)]
     label_add: Vec<(String, String)>,
@@ -127,19 +132,32 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
         NodeCommand::Ps(args) => ps(&args, client, console).await,
         NodeCommand::Inspect(args) => inspect::inspect(&args, client, console).await,
         NodeCommand::Update(args) => {
+            let is_drain = args.availability.as_deref() == Some("drain");
+            if args.move_volumes && !is_drain {
+                return Err(CliError::usage("--move-volumes requires --availability drain"));
+            }
             if args.is_empty() {
                 return Err(CliError::usage(format!("node update {}: no changes specified", args.node)).hint(
                     "use one or more of --availability active|pause|drain, --label-add KEY=VALUE and --label-rm KEY",
                 ));
             }
+            if args.move_volumes {
+                // Moving first keeps each task running until its own volume is copied.
+                let node: Node = client.get(&node_path(&args.node)).await?;
+                let hint = format!("{} was not drained; resolve this and repeat the command", args.node);
+                volume::move_all(&node.id, client, console).await.map_err(|error| error.hint(hint))?;
+            }
             let is_pending = update(&args.node, |spec| args.edit(spec), client, console).await?;
             console.line(&args.node)?;
-            if args.availability.as_deref() == Some("drain")
+            if is_drain
                 && !is_pending
                 && let Ok(node) = client.get::<Node>(&node_path(&args.node)).await
                 && let Ok(nodes) = client.get::<Vec<Node>>("/nodes").await
             {
                 console.note(&drain_notice(&args.node, node.is_down(), &nodes));
+                for volume in volume::bound_to(&node.id, client).await.unwrap_or_default() {
+                    console.warn(&bound_volume_warning(&volume));
+                }
             }
             Ok(())
         }
@@ -149,6 +167,15 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
                 .hint("to find the current leader, see the MANAGER STATUS column of: peer node ls"))
         }
     }
+}
+
+fn bound_volume_warning(Volume { name, hostname, services, .. }: &Volume) -> String {
+    let effect =
+        if services.is_empty() { String::new() } else { format!(", so {} cannot run elsewhere", services.join(", ")) };
+    format!(
+        "volume {name} is bound to {hostname}{effect}; move the data with `peer volume move {name} NODE`, or start \
+         without it with `peer volume release {name}`"
+    )
 }
 
 fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
@@ -365,13 +392,14 @@ mod tests {
         let args = Update {
             node: "node4".to_owned(),
             availability: Some("drain".to_owned()),
+            move_volumes: false,
             label_add: vec![("zone".to_owned(), "a".to_owned())],
             label_rm: Vec::new(),
         };
         run(NodeCommand::Update(args), &agent.client(), &mut console).await.unwrap();
         assert_eq!(out.text(), "node4\n");
         assert!(err.text().starts_with("No other node can run tasks"), "{}", err.text());
-        assert_eq!(agent.requests().len(), 6);
+        assert_eq!(agent.requests().len(), 7);
     }
 
     #[test]
@@ -386,7 +414,13 @@ mod tests {
     async fn update_without_flags_fails_before_any_request() {
         let agent = FakeAgent::start(|request| panic!("{}", request.path));
         let (mut console, out, _) = console(false);
-        let args = Update { node: "node4".to_owned(), availability: None, label_add: Vec::new(), label_rm: Vec::new() };
+        let args = Update {
+            node: "node4".to_owned(),
+            availability: None,
+            move_volumes: false,
+            label_add: Vec::new(),
+            label_rm: Vec::new(),
+        };
         let error = run(NodeCommand::Update(args), &agent.client(), &mut console).await.unwrap_err();
         assert_eq!((error.code(), error.message()), (2, "node update node4: no changes specified"));
         for flag in ["--availability", "--label-add", "--label-rm"] {

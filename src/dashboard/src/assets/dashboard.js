@@ -7,6 +7,7 @@ const model = {
   node: new Map(),
   usage: new Map(),
   network: new Map(),
+  volume: new Map(),
   service: new Map(),
   task: new Map(),
   events: [],
@@ -91,7 +92,7 @@ function handleMessage(event) {
   if (!data) return;
   if (name === "events") return addEvents(JSON.parse(data));
   if (name === "snapshot") {
-    for (const kind of ["node", "usage", "network", "service", "task"]) model[kind].clear();
+    for (const kind of ["node", "usage", "network", "volume", "service", "task"]) model[kind].clear();
     for (const group of tasksByNode.values()) group.clear();
   }
   for (const [key, value] of Object.entries(JSON.parse(data))) {
@@ -209,6 +210,7 @@ function render() {
   else if (view === "service") renderService(name);
   else if (view === "node") renderNode(name);
   else if (view === "networks") renderNetworks();
+  else if (view === "volumes") renderVolumes();
   else if (view === "voters") renderVoters();
   else if (view === "events") renderEvents();
   else renderCluster();
@@ -328,7 +330,7 @@ function updateTaskCard(element, task) {
   const details = [task.attempt && `attempt ${task.attempt + 1}`, task.provisional && "provisional"].filter(Boolean);
   setText(element.children[2], [stateText(task), ...details].join(", "));
   element.children[2].className = "state-" + kind;
-  setText(reason, task.error || (task.phase === "pending" && task.note) || "");
+  setText(reason, task.staleReason || task.error || (task.phase === "pending" && task.note) || "");
 }
 
 const bySlot = (a, b) =>
@@ -718,7 +720,7 @@ function renderService(name) {
         stateText(task),
         new Date(task.since).toLocaleTimeString(),
         hasEnded(task) ? "" : addressesText(task.addresses),
-        task.error || task.note || "",
+        task.staleReason || task.error || task.note || "",
       ].forEach((text, i) => setText(row.children[i], text));
       row.children[4].className = "state-" + styleOf(task);
     },
@@ -1206,6 +1208,37 @@ function renderNetworks() {
         ["internal", "attachable"].filter((option) => network[option]).join(", "),
         [...users.get(network.id)].sort(compareNames).join(", "),
       ].forEach((text, i) => setText(row.children[i], text)),
+  );
+}
+
+// ---- Volumes view
+
+function volumeState({ name, node, available, activity }) {
+  if (activity) return `being ${activity}; its tasks are stopped`;
+  if (available) return "bound";
+  return `${node} is unavailable, so the task waits. To start without the data: peer volume release ${name}`;
+}
+
+function renderVolumes() {
+  const section = viewSection("volumes", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, "Volumes"),
+      createElement("p", {}, "A task that uses one of these volumes runs only on the volume's node."),
+      createTable("Name", "Node", "Services", "State"),
+    ),
+  );
+  syncChildren(
+    section.querySelector("tbody"),
+    sortedByName(model.volume),
+    (volume) => volume.name,
+    () => createElement("tr", {}, ...Array.from({ length: 4 }, () => createElement("td"))),
+    (row, volume) => {
+      const cells = [volume.name, volume.node, volume.services.join(", "), volumeState(volume)];
+      cells.forEach((text, i) => setText(row.children[i], text));
+      row.lastChild.className = !volume.available && !volume.activity ? "state-bad" : "";
+    },
   );
 }
 

@@ -38,6 +38,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     let router = dashboard.routers.local_stats().await;
     let mut scrape = Scrape::new();
     sampled::cluster(&mut scrape, &snapshot);
+    sampled::volumes(&mut scrape, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);
     dashboard.counters.add_to(&mut scrape);
     sampled::mesh(&mut scrape, &dashboard.mesh.view(), &snapshot);

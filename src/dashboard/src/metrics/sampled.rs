@@ -89,6 +89,15 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
     );
 }
 
+/// Adds the bindings of volumes.
+pub fn volumes(scrape: &mut Scrape, snapshot: &Snapshot) {
+    scrape.gauge("volumes_bound", "Volumes that are bound to a node", snapshot.volumes.len());
+    let rows = snapshot.volumes.iter().filter(|view| !view.services.is_empty()).map(|view| {
+        (labels(&[("volume", &view.binding.name), ("node", &view.hostname)]), u64::from(!view.is_available))
+    });
+    scrape.gauges("volume_unavailable", "1 while a service's volume is on a node that is down or has no engine", rows);
+}
+
 /// Adds the state of failure detection and replication.
 pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
     scrape.counter("suspicions", "Times this node started to suspect another node", health.suspicions);

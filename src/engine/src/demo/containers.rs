@@ -3,6 +3,7 @@
 use super::greeter::{SIGKILL_EXIT_CODE, SignalState, serve, wait_for_signal};
 use super::log::ContainerLog;
 use super::{Host, Image, engine_down_error};
+use crate::volumes::{VolumeUser, named_mounts};
 use crate::{not_owned_error, refused};
 use peer_model::engine::{ContainerOwner, ContainerPlan, ContainerState, Health, ObservedContainer, OpError};
 use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
@@ -298,6 +299,18 @@ impl ContainerStore {
             resolved.bytes().ok().map(<[u8]>::to_vec)
         };
         self.with_containers(|containers| containers.values().filter(|c| c.plan.task == task).find_map(content))
+    }
+
+    /// Returns the containers on `host` that mount `volume`.
+    pub fn volume_users(&self, host: &Host, volume: &str) -> Vec<VolumeUser> {
+        let is_user =
+            |c: &&Container| c.host.name == host.name && named_mounts(&c.plan).any(|(name, _)| name == volume);
+        let describe = |container: &Container| VolumeUser {
+            container: container.plan.name.clone(),
+            is_running: container.handle.is_some(),
+            service: Some(container.plan.context.service_name.clone()),
+        };
+        self.with_containers(|containers| containers.values().filter(is_user).map(describe).collect())
     }
 
     /// Returns the log of the named container, if it exists.

@@ -14,12 +14,13 @@
 //! 127.0.0.1, so a second container on the same port fails to start.
 //!
 //! Each node has two generic resources of kind `demo-slot`, and two named ones of kind `demo-unit`
-//! (north and south). Clones of the engine share its containers, so containers survive an agent
-//! restart.
+//! (north and south). Clones of the engine share its containers and its volumes, so both survive an
+//! agent restart.
 
 mod containers;
 pub mod greeter;
 mod log;
+mod volumes;
 
 use super::readiness::{ProbeTarget, probe};
 use super::{ChangeStream, Engine, refused};
@@ -48,6 +49,7 @@ const REMOVE_LATENCY: Duration = Duration::from_millis(10);
 #[derive(Clone)]
 pub struct DemoEngine {
     store: Arc<ContainerStore>,
+    volumes: Arc<volumes::VolumeStore>,
     host: Host,
 }
 
@@ -71,19 +73,20 @@ impl DemoEngine {
     pub fn new() -> Self {
         Self {
             store: Arc::new(ContainerStore::new()),
+            volumes: Arc::default(),
             host: Host { name: "localhost".to_owned(), publish_on: Ipv4Addr::LOCALHOST.into() },
         }
     }
 
     /// Returns a clone that simulates the host with this name.
     pub fn on_host(&self, host: &str) -> Self {
-        Self { store: self.store.clone(), host: Host { name: host.to_owned(), ..self.host.clone() } }
+        Self { host: Host { name: host.to_owned(), ..self.host.clone() }, ..self.clone() }
     }
 
     /// Returns a clone that publishes host-mode ports on `ip`. Each simulated host needs its own
     /// address.
     pub fn publishing_on(&self, ip: IpAddr) -> Self {
-        Self { store: self.store.clone(), host: Host { publish_on: ip, ..self.host.clone() } }
+        Self { host: Host { publish_on: ip, ..self.host.clone() }, ..self.clone() }
     }
 
     /// Kills the task's running containers, like `kill -9`. Returns `false` if there are none.
@@ -175,6 +178,7 @@ impl Engine for DemoEngine {
             }
             EngineOp::Create(plan) => {
                 sleep(CREATE_LATENCY).await;
+                self.prepare_volumes(&plan)?;
                 self.store.create(owner, &plan, &self.host)
             }
             EngineOp::Start { name } => {

@@ -21,6 +21,7 @@ mod ping;
 mod pull;
 mod remount;
 mod routes;
+mod volumes;
 
 pub use attachments::NetworkRequest;
 
@@ -149,6 +150,7 @@ impl DockerEngine {
     }
 
     async fn create_with_networks(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
+        self.prepare_volumes(owner, plan).await?;
         let _network_guard = self.reserve_networks(owner, &plan.networks).await?;
         let resolv_conf = self.resolv_conf_mount(&plan.networks, &plan.spec.container.dns)?;
         let mut files = self.inner.files.write_files(owner, plan)?;

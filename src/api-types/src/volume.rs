@@ -1,0 +1,108 @@
+//! The volumes of the cluster's services: `/peer/volumes`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ErrorBody;
+use crate::serde_support::{null_as_default, string_enum};
+
+/// The response of `GET /peer/volumes`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeList {
+    /// The volumes, ordered by name.
+    #[serde(deserialize_with = "null_as_default")]
+    pub volumes: Vec<Volume>,
+    /// The hostnames of the nodes that did not report their volumes.
+    #[serde(deserialize_with = "null_as_default")]
+    pub unreachable: Vec<String>,
+}
+
+/// One volume name, and the nodes that have a volume of that name.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Volume {
+    /// The name, after the expansion of templates.
+    pub name: String,
+    /// Whether the volume is bound, and whether its tasks can run.
+    pub state: VolumeState,
+    /// The ID of the node that the volume is bound to, or `""`.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// The hostname of that node, or `""`.
+    pub hostname: String,
+    /// What is happening to a held volume: `moved`, `exported` or `imported`. Otherwise `""`.
+    pub activity: String,
+    /// The names of the services that use the volume.
+    #[serde(deserialize_with = "null_as_default")]
+    pub services: Vec<String>,
+    /// The volumes of this name on the engines of the reachable nodes.
+    #[serde(deserialize_with = "null_as_default")]
+    pub copies: Vec<VolumeCopy>,
+}
+
+string_enum! {
+    /// Whether a volume is bound to a node, and whether its tasks can run.
+    pub enum VolumeState {
+        /// The volume's tasks run only on its node.
+        Bound = "bound",
+        /// The volume's node is down or cannot reach its engine, so its tasks wait.
+        Unavailable = "unavailable",
+        /// The volume's tasks are stopped for a move, an export or an import.
+        Held = "held",
+        /// The volume's tasks can run on any node.
+        Unbound = "unbound",
+    }
+}
+
+/// A volume on one node's engine.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeCopy {
+    /// The ID of the node.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// The hostname of the node.
+    pub hostname: String,
+    /// The volume's driver.
+    pub driver: String,
+    /// True if a running container mounts it.
+    pub in_use: bool,
+    /// True if a move or an import is writing it, or was interrupted.
+    pub incomplete: bool,
+}
+
+/// One line in the response of a move or an import. The last line has the stage `done` or `failed`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeProgress {
+    /// The current stage.
+    pub stage: TransferStage,
+    /// The name of the volume. A move also copies the other volumes of the same task.
+    pub volume: String,
+    /// The hostname of the destination.
+    pub hostname: String,
+    /// The number of bytes of the volume's tar archive that the destination has received.
+    pub bytes: u64,
+    /// The SHA-256 checksum of that archive in hexadecimal. Set in the stage `copied`.
+    #[serde(rename = "SHA256", skip_serializing_if = "String::is_empty")]
+    pub sha256: String,
+    /// The reason for the stage `failed`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<ErrorBody>,
+}
+
+string_enum! {
+    /// The stage of a move or an import.
+    pub enum TransferStage {
+        /// The tasks that use the volume are stopping.
+        Stopping = "stopping",
+        /// The destination is receiving the volume.
+        Copying = "copying",
+        /// The destination has verified the checksum and has the volume on disk.
+        Copied = "copied",
+        /// The volume is bound to the destination, and its tasks can start.
+        Done = "done",
+        /// The operation failed.
+        Failed = "failed",
+    }
+}

@@ -1,0 +1,115 @@
+//! Errors of operations on volumes.
+
+use crate::response::ApiError;
+use axum::http::StatusCode;
+use peer_core::io::RequestError;
+use peer_model::engine::OpError;
+use std::io;
+
+/// The reason why an operation on a volume failed.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    #[error(
+        "volume {0} is not bound to a node, so there is no single copy of its data; see where it exists with: peer volume inspect {0}"
+    )]
+    NotBound(String),
+    #[error(
+        "volume {volume} does not exist on {host}; to let its task start with an empty volume: peer volume release {volume}"
+    )]
+    Missing { volume: String, host: String },
+    #[error("volume {volume} on {host} is an incomplete copy; repeat the import that wrote it")]
+    Incomplete { volume: String, host: String },
+    #[error(
+        "{host} already has data in volume {volume}, possibly from before an earlier move; to overwrite it, add --replace"
+    )]
+    Exists { volume: String, host: String },
+    #[error(
+        "volume {volume} on {host} keeps its data outside the engine, in a host path, a device or a plugin; copy that data yourself, then run: peer volume release {volume}"
+    )]
+    External { volume: String, host: String },
+    #[error("container {container} on {host} mounts volume {volume}; remove that container first")]
+    Mounted { volume: String, host: String, container: String },
+    #[error("another move, export or import is using volume {0}; try again when it has ended")]
+    Busy(String),
+    #[error(
+        "the tasks that use volume {volume} did not stop within {seconds} s; check them with: peer service ps {service}"
+    )]
+    StillRunning { volume: String, service: String, seconds: u64 },
+    #[error("the binding of volume {0} changed in the meantime; check it with `peer volume ls` and repeat the command")]
+    HoldLost(String),
+    #[error(
+        "{host} is drained or paused, so the task of volume {volume} could not start again after the export; make the node active, or add --live"
+    )]
+    NotActive { volume: String, host: String },
+    #[error("a task may still use volume {0}; repeat the command")]
+    NotStopped(String),
+    #[error("a majority of the voters is not available; see which are down with: peer status")]
+    NoQuorum,
+    #[error(
+        "volume {volume} is copied, but its binding to {host} is pending until a majority of the voters is available; check the result with: peer volume ls"
+    )]
+    BindPending { volume: String, host: String },
+    #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
+    Unsuitable { volume: String, host: String, reason: String },
+    #[error(
+        "no other node can run the tasks of volume {0}; check the nodes' availability and the service's constraints"
+    )]
+    NoDestination(String),
+    #[error(
+        "{host} is down, so volume {volume} cannot be read; start that node, or restore a backup with: peer volume import --replace --node NODE {volume} FILE"
+    )]
+    SourceDown { volume: String, host: String },
+    #[error("the checksum of the received data differs from the sender's; repeat the command")]
+    Checksum,
+    #[error("cannot read the archive from the client: {0}")]
+    Upload(String),
+    #[error("the client has disconnected or stopped reading")]
+    Cancelled,
+    #[error("too many volume requests are in progress; try again later")]
+    Overloaded,
+    /// A failure on another node, or of the connection to it.
+    #[error("{host}: {reason}")]
+    Node { host: String, reason: String },
+    /// The error that the other end of a connection reported.
+    #[error("{0}")]
+    Remote(String),
+    #[error("the connection failed: {0}")]
+    Connection(#[from] io::Error),
+    #[error(transparent)]
+    Engine(#[from] OpError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+impl VolumeError {
+    /// Adds the hostname to an error that came from a connection to that node.
+    pub fn on_node(self, host: &str) -> Self {
+        match self {
+            Self::Remote(_) | Self::Connection(_) => Self::Node { host: host.to_owned(), reason: self.to_string() },
+            other => other,
+        }
+    }
+}
+
+impl From<VolumeError> for ApiError {
+    fn from(error: VolumeError) -> Self {
+        use VolumeError::*;
+        let status = match error {
+            Request(error) => return error.into(),
+            NotBound(_)
+            | Missing { .. }
+            | Incomplete { .. }
+            | Exists { .. }
+            | External { .. }
+            | Mounted { .. }
+            | Busy(_)
+            | HoldLost(_)
+            | NotActive { .. }
+            | Unsuitable { .. }
+            | NoDestination(_) => StatusCode::CONFLICT,
+            Upload(_) | Cancelled => StatusCode::BAD_REQUEST,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        ApiError::new(status, error.to_string())
+    }
+}

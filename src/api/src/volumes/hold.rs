@@ -1,0 +1,165 @@
+//! The holds of one transfer. A hold keeps a volume's tasks stopped.
+//!
+//! Every hold ends. [`Holds::end`] or [`Holds::resume`] ends it while this agent runs, and the
+//! leader ends it otherwise.
+
+use super::VolumeError;
+use super::locks::NameGuard;
+use super::placement::services_of;
+use crate::{Api, Snapshot, SnapshotScope};
+use peer_core::io::{Request, RequestError, VolumeChange, WarningCode, WriteReceipt};
+use peer_core::view::VolumeView;
+use peer_model::ids::NodeId;
+use peer_model::record::Hlc;
+use peer_model::volume::HoldPurpose;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long to wait for the end of another transfer. That is enough for the leader to end the hold
+/// of a coordinator that has died, so that an interrupted command can be repeated at once.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the tasks may take to stop, in addition to their grace period.
+const STOP_MARGIN: Duration = Duration::from_secs(120);
+const MAX_STOP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between attempts to take or end a hold.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The volumes that one transfer holds.
+pub struct Holds {
+    api: Arc<Api>,
+    held: BTreeMap<String, Held>,
+}
+
+struct Held {
+    /// The binding's version with this hold.
+    version: Option<Hlc>,
+    /// Keeps this agent's other transfers from taking a hold, so every hold of this agent on the
+    /// volume belongs to this transfer.
+    _guard: NameGuard,
+}
+
+impl Holds {
+    pub fn new(api: Arc<Api>) -> Self {
+        Self { api, held: BTreeMap::new() }
+    }
+
+    async fn snapshot(&self) -> Result<Snapshot, RequestError> {
+        self.api.backend.snapshot(SnapshotScope::VOLUMES).await
+    }
+
+    async fn update(
+        &self,
+        name: &str,
+        version: Option<Hlc>,
+        change: VolumeChange,
+    ) -> Result<WriteReceipt, RequestError> {
+        self.api.backend.request(Request::UpdateVolume { name: name.to_owned(), version, change }).await
+    }
+
+    /// Holds a volume, provided that it is still bound to `node`. Without `node`, the volume has no
+    /// binding to hold, and [`Self::end`] fails if it gets one.
+    ///
+    /// This must not be cancelled, because the hold may already be written.
+    pub async fn acquire(&mut self, name: &str, node: Option<NodeId>, purpose: HoldPurpose) -> Result<(), VolumeError> {
+        let deadline = Instant::now() + BUSY_TIMEOUT;
+        let busy = || VolumeError::Busy(name.to_owned());
+        let guard = self.api.transfers.lock(name, BUSY_TIMEOUT).await.ok_or_else(busy)?;
+        // A write that fails, for example on a full disk, can still take effect later.
+        self.held.insert(name.to_owned(), Held { version: None, _guard: guard });
+        loop {
+            let snapshot = self.snapshot().await?;
+            let view = snapshot.volume(name);
+            if !snapshot.cluster.has_quorum {
+                return Err(VolumeError::NoQuorum);
+            }
+            if view.map(|view| view.binding.node) != node {
+                return Err(VolumeError::HoldLost(name.to_owned()));
+            }
+            let Some(view) = view else { return Ok(()) };
+            match self.update(name, Some(view.index), VolumeChange::Hold(purpose)).await {
+                Ok(receipt) if is_pending(&receipt) => return Err(VolumeError::NoQuorum),
+                Ok(receipt) => {
+                    self.held.entry(name.to_owned()).and_modify(|held| held.version = Some(receipt.index));
+                    return Ok(());
+                }
+                Err(RequestError::OutOfSequence | RequestError::VolumeHeld { .. }) if Instant::now() < deadline => {}
+                Err(error) => return Err(error.into()),
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the version of the hold on `name`, or `None` if the volume has no binding.
+    pub fn version(&self, name: &str) -> Option<Hlc> {
+        self.held.get(name)?.version
+    }
+
+    /// Waits until no task on `node` uses the volume. Calls `on_waiting` regularly until then.
+    pub async fn wait_stopped(&self, name: &str, node: NodeId, on_waiting: impl Fn()) -> Result<(), VolumeError> {
+        let Some(version) = self.version(name) else { return Ok(()) };
+        let started = Instant::now();
+        loop {
+            let snapshot = self.api.backend.snapshot(SnapshotScope::ALL).await?;
+            let view = snapshot.volume(name).filter(|view| view.index == version);
+            let view = view.ok_or_else(|| VolumeError::HoldLost(name.to_owned()))?;
+            let mut tasks = snapshot.tasks.iter().filter(|task| view.tasks.contains(&task.task.id));
+            let Some(task) = tasks.find(|task| task.task.node == Some(node)) else { return Ok(()) };
+            let grace = services_of(&snapshot, view).filter_map(|service| service.spec.task.container.stop_grace).max();
+            let limit = grace.unwrap_or_default().saturating_add(STOP_MARGIN).min(MAX_STOP_TIMEOUT);
+            if started.elapsed() >= limit {
+                let (volume, service) = (name.to_owned(), task.service_name.clone());
+                return Err(VolumeError::StillRunning { volume, service, seconds: limit.as_secs() });
+            }
+            on_waiting();
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Ends the hold on `name` with `change`. Fails if the hold has not lasted until now. Returns
+    /// whether the change is acknowledged.
+    pub async fn end(&self, name: &str, change: VolumeChange) -> Result<bool, VolumeError> {
+        match self.update(name, self.version(name), change).await {
+            Ok(receipt) => Ok(!is_pending(&receipt)),
+            Err(RequestError::OutOfSequence | RequestError::NotFound(_)) => Err(VolumeError::HoldLost(name.to_owned())),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Ends the remaining holds. If that fails, it is retried in the background.
+    pub async fn resume(mut self) {
+        self.try_resume().await;
+        if !self.held.is_empty() {
+            tokio::spawn(self.api.stop.clone().run_until_cancelled_owned(async move {
+                while !self.held.is_empty() {
+                    sleep(RETRY_INTERVAL).await;
+                    self.try_resume().await;
+                }
+            }));
+        }
+    }
+
+    async fn try_resume(&mut self) {
+        for (name, held) in std::mem::take(&mut self.held) {
+            // A pending write is enough. It can lose only to another write that ends the hold.
+            let resuming = async {
+                let snapshot = self.snapshot().await?;
+                let is_own =
+                    |view: &&VolumeView| view.binding.hold.is_some_and(|hold| hold.node == snapshot.cluster.node);
+                match snapshot.volume(&name).filter(is_own) {
+                    Some(view) => self.update(&name, Some(view.index), VolumeChange::Resume).await.map(drop),
+                    None => Ok(()),
+                }
+            };
+            if resuming.await.is_err() {
+                self.held.insert(name, held);
+            }
+        }
+    }
+}
+
+fn is_pending(receipt: &WriteReceipt) -> bool {
+    receipt.warnings.iter().any(|warning| warning.code == WarningCode::Pending)
+}

@@ -1,0 +1,100 @@
+//! Listing, moving, exporting and importing the volumes of any node.
+//!
+//! The node that receives the API request is the *coordinator*. It changes the volume's binding
+//! through the core, and sends requests to the agents that have the data. In a move, the
+//! destination reads directly from the source.
+//!
+//! - `transfer` is the coordinator's side, `hold` stops and resumes a volume's tasks, and
+//!   `placement` selects the volumes and the destination of a move.
+//! - `server` executes requests on this node's engine.
+//! - `protocol` defines the messages between the two.
+//!
+//! A move never changes the source. The binding changes last, and only if the hold under which the
+//! copy was made is still in force.
+
+mod error;
+mod hold;
+mod locks;
+mod placement;
+mod protocol;
+mod server;
+pub(crate) mod transfer;
+
+pub(crate) use error::VolumeError;
+pub(crate) use locks::NameLocks;
+pub(crate) use placement::mounted_names;
+pub(crate) use protocol::Endpoint;
+pub use protocol::{Connection, STREAM_KIND};
+
+use crate::agent_handle::AgentHandle;
+use futures_util::future::BoxFuture;
+use peer_engine::volumes::Volumes;
+use peer_model::ids::NodeId;
+use peer_transport::Net;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of requests that a node executes at the same time.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+/// The buffer size of a connection to the local node.
+const LOCAL_BUFFER_BYTES: usize = 256 * 1024;
+/// The QUIC priority of volume streams. All other traffic, such as lease renewals, is sent first.
+const STREAM_PRIORITY: i32 = -1;
+
+/// Access to the volume services of the cluster. It is a trait so that tests can replace them.
+pub trait VolumeNodes: Send + Sync + 'static {
+    /// Opens a connection for one request to `node`, which may be the local node.
+    fn connect(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, io::Result<Connection>>;
+}
+
+/// Serves requests for this node's volumes, and connects to other nodes. Cheap to clone.
+#[derive(Clone)]
+pub struct VolumeService {
+    node: NodeId,
+    volumes: Volumes,
+    agent: AgentHandle,
+    net: Net,
+    /// The volumes that a request is reading or writing.
+    locks: NameLocks,
+    running: Arc<Semaphore>,
+    stop: CancellationToken,
+}
+
+impl VolumeService {
+    /// Creates the service for the local node `node`. Its requests end when `stop` is cancelled.
+    pub fn new(node: NodeId, volumes: Volumes, agent: AgentHandle, net: Net, stop: CancellationToken) -> Self {
+        let running = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+        Self { node, volumes, agent, net, locks: NameLocks::default(), running, stop }
+    }
+
+    /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
+    pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
+        // This fails only if the stream is closed, which the first write detects too.
+        let _ = send.set_priority(STREAM_PRIORITY);
+        self.stop.run_until_cancelled(server::serve(self, Connection::new(recv, send))).await;
+    }
+}
+
+impl VolumeNodes for VolumeService {
+    fn connect(&self, node: NodeId, addr: SocketAddr) -> BoxFuture<'_, io::Result<Connection>> {
+        Box::pin(async move {
+            if node == self.node {
+                let (client_reader, server_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
+                let (server_reader, client_writer) = tokio::io::duplex(LOCAL_BUFFER_BYTES);
+                let service = self.clone();
+                tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+                    server::serve(&service, Connection::new(server_reader, server_writer)).await;
+                }));
+                return Ok(Connection::new(client_reader, client_writer));
+            }
+            let (mut send, recv) = self.net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
+            send.set_priority(STREAM_PRIORITY)?;
+            send.write_u8(STREAM_KIND).await?;
+            Ok(Connection::new(recv, send))
+        })
+    }
+}

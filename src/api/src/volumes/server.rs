@@ -1,0 +1,305 @@
+//! Executes one request on this node's volumes.
+//!
+//! A request is not aborted when its client disappears. It detects that through a closed channel,
+//! and cleans up before it releases the volume's lock.
+
+use super::protocol::{
+    ArchiveItem, ArchiveReceiver, Checksum, Connection, Frame, FrameReader, FrameWriter, Hasher, Message, Request,
+    WriteRequest, unexpected_frame,
+};
+use super::{VolumeError, VolumeService};
+use peer_core::view::VolumeView;
+use peer_engine::volumes::{CopyState, LocalVolume};
+use peer_model::record::Hlc;
+use peer_model::volume::is_valid_volume_name;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+
+/// The interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of an archive's parts that each queue holds. This bounds the memory of a transfer.
+pub const QUEUE_CAPACITY: usize = 4;
+/// How long a request waits for another one that uses the same volume. It is longer than the
+/// transport needs to detect that the other request's client has died.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the engine may still list a container as running after its task has stopped.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long this node may lag behind the coordinator in stopping a held volume's tasks.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) async fn serve(service: &VolumeService, Connection { mut reader, writer }: Connection) {
+    let (out, frames) = mpsc::channel(QUEUE_CAPACITY);
+    let received = AtomicU64::new(0);
+    let session = Session { service, out, received: &received };
+    let responding = async move {
+        let response = session.execute(&mut reader).await.unwrap_or_else(|error| Message::Failed(error.to_string()));
+        // The client may be gone.
+        let _ = session.out.send(Frame::Message(response)).await;
+    };
+    tokio::join!(responding, send_frames(writer, frames, &received));
+}
+
+/// Sends `frames` and progress messages until the request ends or the client is gone.
+async fn send_frames(mut writer: FrameWriter, mut frames: mpsc::Receiver<Frame>, received: &AtomicU64) {
+    let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        let frame = tokio::select! {
+            frame = frames.recv() => frame,
+            _ = ticks.tick() => Some(Frame::Message(Message::Progress(received.load(Ordering::Relaxed)))),
+        };
+        let Some(frame) = frame else { return };
+        if writer.send(frame).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Checks that `volume` on `host` may be overwritten, apart from the tasks that still run on it.
+pub(super) fn check_replaceable(volume: &LocalVolume, host: &str, replace: bool) -> Result<(), VolumeError> {
+    let (name, host) = (volume.name.clone(), host.to_owned());
+    if !volume.settings.is_stored_by_engine() {
+        return Err(VolumeError::External { volume: name, host });
+    }
+    if let Some(user) = volume.users.iter().find(|user| user.service.is_none()) {
+        return Err(VolumeError::Mounted { volume: name, host, container: user.container.clone() });
+    }
+    if replace || volume.copy.is_some() { Ok(()) } else { Err(VolumeError::Exists { volume: name, host }) }
+}
+
+/// The state of one request.
+struct Session<'a> {
+    service: &'a VolumeService,
+    /// The frames for the client. It is closed when the client is gone.
+    out: mpsc::Sender<Frame>,
+    /// The number of bytes of an archive that were received.
+    received: &'a AtomicU64,
+}
+
+impl Session<'_> {
+    /// Reads the request, executes it, and returns the last message of the response.
+    async fn execute(&self, reader: &mut FrameReader) -> Result<Message, VolumeError> {
+        let _permit = self.service.running.try_acquire().map_err(|_| VolumeError::Overloaded)?;
+        let Frame::Message(Message::Request(request)) = reader.next().await? else { return Err(unexpected_frame()) };
+        let volumes = &self.service.volumes;
+        let lock = async |name: &str| {
+            self.service.locks.lock(name, LOCK_TIMEOUT).await.ok_or_else(|| VolumeError::Busy(name.to_owned()))
+        };
+        match *request {
+            Request::Find(name)
+            | Request::Commit(name)
+            | Request::Read { name, .. }
+            | Request::Write(WriteRequest { name, .. })
+                if !is_valid_volume_name(&name) =>
+            {
+                Err(unexpected_frame())
+            }
+            Request::List => {
+                let mut listed = volumes.list().await?;
+                for volume in &mut listed {
+                    volume.settings.options.clear();
+                    volume.settings.labels.clear();
+                }
+                Ok(Message::Volumes(listed))
+            }
+            Request::Find(name) => Ok(Message::Volumes(Vec::from_iter(volumes.find(&name).await?))),
+            Request::Commit(name) => {
+                volumes.commit_copy(&name).await?;
+                Ok(Message::Volumes(Vec::new()))
+            }
+            Request::Read { name, hold } => {
+                let _guard = lock(&name).await?;
+                self.read(&name, hold).await.map(Message::End)
+            }
+            Request::Write(request) => {
+                let _guard = lock(&request.name).await?;
+                self.write(&request, reader).await.map(Message::End)
+            }
+        }
+    }
+
+    /// Returns a volume once no running container mounts it.
+    async fn find_stopped(&self, name: &str, max_wait: Duration) -> Result<Option<LocalVolume>, VolumeError> {
+        let deadline = Instant::now() + max_wait;
+        loop {
+            let volume = self.service.volumes.find(name).await?;
+            let Some(user) = volume.iter().flat_map(|volume| &volume.users).find(|user| user.is_running) else {
+                return Ok(volume);
+            };
+            if Instant::now() >= deadline {
+                let (volume, container) = (name.to_owned(), user.container.clone());
+                return Err(VolumeError::Mounted { volume, host: THIS_NODE.to_owned(), container });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn binding(&self, name: &str) -> Result<Option<VolumeView>, VolumeError> {
+        let volumes = self.service.agent.query(|core| core.query().volumes()).await?;
+        Ok(volumes.into_iter().find(|view| view.binding.name == name))
+    }
+
+    /// Waits until this node has the hold and no task that uses the volume. The coordinator may not
+    /// have received a task that was assigned just before the hold.
+    async fn wait_for_hold(&self, name: &str, version: Hlc) -> Result<(), VolumeError> {
+        let deadline = Instant::now() + HOLD_TIMEOUT;
+        loop {
+            match self.binding(name).await? {
+                Some(view) if view.index == version && view.tasks.is_empty() => return Ok(()),
+                Some(view) if view.index > version => return Err(VolumeError::HoldLost(name.to_owned())),
+                _ if Instant::now() >= deadline => return Err(VolumeError::NotStopped(name.to_owned())),
+                _ => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn read(&self, name: &str, hold: Option<Hlc>) -> Result<Checksum, VolumeError> {
+        if let Some(version) = hold {
+            self.wait_for_hold(name, version).await?;
+        }
+        let live = hold.is_none();
+        let volumes = &self.service.volumes;
+        let found = if live { volumes.find(name).await? } else { self.find_stopped(name, EXIT_TIMEOUT).await? };
+        check_readable(found, name, THIS_NODE)?;
+        let (sender, mut parts) = mpsc::channel(QUEUE_CAPACITY);
+        let sending = async move {
+            let mut hasher = Hasher::default();
+            loop {
+                let part = tokio::select! {
+                    part = parts.recv() => part,
+                    () = self.out.closed() => return Err(VolumeError::Cancelled),
+                };
+                let Some(part): Option<axum::body::Bytes> = part else { return Ok(hasher.finish()) };
+                hasher.update(&part);
+                self.out.send(Frame::Data(part)).await.map_err(|_| VolumeError::Cancelled)?;
+            }
+        };
+        let (read, checksum) = tokio::join!(volumes.read(name, sender), sending);
+        read?;
+        if !live {
+            // A container that is not a task may have started in the meantime.
+            self.find_stopped(name, Duration::ZERO).await?;
+        }
+        checksum
+    }
+
+    async fn write(&self, request: &WriteRequest, client: &mut FrameReader) -> Result<Checksum, VolumeError> {
+        let (name, volumes) = (request.name.as_str(), &self.service.volumes);
+        if !request.settings.is_stored_by_engine() {
+            return Err(unexpected_frame());
+        }
+        if self.binding(name).await?.map(|view| view.index) > request.hold {
+            return Err(VolumeError::HoldLost(name.to_owned()));
+        }
+        let existing = self.find_stopped(name, EXIT_TIMEOUT).await?;
+        if let Some(volume) = &existing {
+            check_replaceable(volume, THIS_NODE, request.replace)?;
+        }
+        match (&request.source, existing) {
+            (Some(source), _) => {
+                volumes.remove(name).await?;
+                let mut connection =
+                    source.send(self.service, Request::Read { name: name.to_owned(), hold: request.hold }).await?;
+                self.receive(name, request, &mut connection.reader).await.map_err(|error| error.on_node(&source.host))
+            }
+            (None, None) => self.receive(name, request, client).await,
+            (None, Some(_)) => self.replace_with_upload(request, client).await,
+        }
+    }
+
+    /// Replaces a volume that may hold the only copy of its data. The upload goes to a temporary
+    /// volume first, so a failed upload changes nothing. Docker cannot rename a volume.
+    async fn replace_with_upload(
+        &self,
+        request: &WriteRequest,
+        client: &mut FrameReader,
+    ) -> Result<Checksum, VolumeError> {
+        let (name, volumes) = (request.name.as_str(), &self.service.volumes);
+        let temporary = format!("peer-import.{name}");
+        volumes.remove(&temporary).await?;
+        let checksum = self.receive(&temporary, request, client).await?;
+        volumes.remove(name).await?;
+        // If this fails, the volume stays incomplete, so that no task starts on it.
+        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
+        let (read, written) =
+            tokio::join!(volumes.read(&temporary, sender), volumes.write(name, &request.settings, parts));
+        written.and(read)?;
+        volumes.complete_copy(name).await?;
+        self.discard(&temporary).await;
+        Ok(checksum)
+    }
+
+    /// Creates the volume `name` from the archive that `reader` receives. Removes it on failure.
+    async fn receive(
+        &self,
+        name: &str,
+        request: &WriteRequest,
+        reader: &mut FrameReader,
+    ) -> Result<Checksum, VolumeError> {
+        let volumes = &self.service.volumes;
+        let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
+        // The result is `None` if the engine has stopped reading. Its own error has the reason.
+        let receiving = async move {
+            let mut archive = ArchiveReceiver::new(reader);
+            loop {
+                let item = tokio::select! {
+                    item = archive.next() => item?,
+                    () = sender.closed() => return Ok(None),
+                    () = self.out.closed() => return Err(VolumeError::Cancelled),
+                };
+                match item {
+                    ArchiveItem::End(checksum) => return Ok(Some(checksum)),
+                    ArchiveItem::Part(part) => {
+                        self.received.fetch_add(part.len() as u64, Ordering::Relaxed);
+                        if sender.send(part).await.is_err() {
+                            return Ok(None);
+                        }
+                    }
+                }
+            }
+        };
+        let writing = async {
+            let (received, written) = tokio::join!(receiving, volumes.write(name, &request.settings, parts));
+            let checksum = received?;
+            written?;
+            let checksum = checksum.ok_or(VolumeError::Checksum)?;
+            volumes.complete_copy(name).await?;
+            Ok(checksum)
+        };
+        let result = writing.await;
+        if result.is_err() {
+            self.discard(name).await;
+        }
+        result
+    }
+
+    /// Removes a copy that no task has used. If that fails, the next transfer replaces it.
+    async fn discard(&self, name: &str) {
+        let volumes = &self.service.volumes;
+        let removing = async {
+            match volumes.find(name).await? {
+                Some(volume) if volume.copy.is_some() => volumes.remove(name).await,
+                _ => Ok(()),
+            }
+        };
+        if let Err(error) = removing.await {
+            tracing::warn!(volume = name, %error, "cannot remove an unused copy of a volume");
+        }
+    }
+}
+
+/// How a server's errors refer to its node. The client adds the hostname.
+const THIS_NODE: &str = "that node";
+
+/// Returns the volume `name` that was looked up on `host`, if it exists and is complete.
+pub(super) fn check_readable(found: Option<LocalVolume>, name: &str, host: &str) -> Result<LocalVolume, VolumeError> {
+    let (volume, host) = (name.to_owned(), host.to_owned());
+    match found {
+        None => Err(VolumeError::Missing { volume, host }),
+        Some(found) if found.copy == Some(CopyState::Incomplete) => Err(VolumeError::Incomplete { volume, host }),
+        Some(found) => Ok(found),
+    }
+}

@@ -1,0 +1,442 @@
+//! `peer volume`: commands that show where the data of services is, and that move or copy it.
+
+use super::client::{Client, ResponseStream, parse_response, with_query};
+use super::console::Console;
+use super::error::{CliError, combine_errors};
+use super::inspect::{InspectFormat, print_objects};
+use super::list::{self, ListArgs, Row};
+use super::units::capitalize;
+use clap::{Args, Subcommand};
+use hyper::body::{Body, Bytes, Frame};
+use peer_api_types::{TransferStage, UpdateResponse, Volume, VolumeList, VolumeProgress, percent_encode};
+use peer_model::units::format_size;
+use std::io::IsTerminal;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+use tokio::fs::File;
+use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
+use tokio::time::timeout;
+
+/// How long the agent may send nothing during a transfer. Its own timeouts are shorter.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
+/// How long an export may take to start. The agent first waits for the volume's tasks to stop.
+const EXPORT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// The interval between progress lines if they cannot be redrawn.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const UPLOAD_PART_BYTES: usize = 256 * 1024;
+/// Maximum size of one line of progress.
+const MAX_LINE_BYTES: usize = 64 * 1024;
+
+/// Manage the volumes of services
+#[derive(Debug, Subcommand)]
+pub enum VolumeCommand {
+    /// List the volumes of services, and the nodes that have their data
+    Ls(Ls),
+    /// Display detailed information on one or more volumes
+    Inspect(Inspect),
+    Move(Move),
+    Release(Release),
+    Export(Export),
+    Import(Import),
+}
+
+const LS_EXAMPLES: &str = "\
+Examples:
+  peer volume ls
+  peer volume ls --format '{{.Name}} {{.Node}}'";
+
+/// Arguments of `peer volume ls`.
+#[derive(Debug, Args)]
+#[command(visible_alias = "list", after_help = LS_EXAMPLES)]
+pub struct Ls {
+    #[command(flatten)]
+    list: ListArgs,
+}
+
+const INSPECT_EXAMPLES: &str = "\
+Examples:
+  peer volume inspect data
+  peer volume inspect --format '{{.Hostname}}' data";
+
+/// Arguments of `peer volume inspect`.
+#[derive(Debug, Args)]
+#[command(after_help = INSPECT_EXAMPLES)]
+pub struct Inspect {
+    /// Name of a volume
+    #[arg(value_name = "VOLUME", required = true)]
+    volumes: Vec<String>,
+    /// Output format: json, or a Go template (e.g. '{{.Hostname}}')
+    #[arg(short, long, value_name = "FORMAT")]
+    format: Option<String>,
+}
+
+const MOVE_EXAMPLES: &str = "\
+Examples:
+  peer volume move data node3
+  peer volume move --replace data node1   move it back, over the copy that node1 has kept";
+
+/// Move a volume and its task to another node
+///
+/// The task is stopped during the copy. The other bound volumes of the same task move too. If the
+/// move fails or is interrupted, the task starts again on its old node. That node keeps its copy.
+#[derive(Debug, Args)]
+#[command(visible_alias = "mv", after_help = MOVE_EXAMPLES)]
+pub struct Move {
+    /// Name of the volume
+    #[arg(value_name = "VOLUME")]
+    volume: String,
+    /// Hostname or ID of the destination
+    #[arg(value_name = "NODE")]
+    node: String,
+    /// Overwrite a volume of the same name on the destination
+    #[arg(long)]
+    replace: bool,
+}
+
+const RELEASE_EXAMPLES: &str = "\
+Examples:
+  peer volume release data                the volume's node is lost, and so is the data";
+
+/// Let a volume's task start on another node, without its data
+///
+/// The task gets an empty volume, or the volume of that name that its new node already has. No data
+/// is deleted.
+#[derive(Debug, Args)]
+#[command(after_help = RELEASE_EXAMPLES)]
+pub struct Release {
+    /// Name of a volume
+    #[arg(value_name = "VOLUME", required = true)]
+    volumes: Vec<String>,
+}
+
+const EXPORT_EXAMPLES: &str = "\
+Examples:
+  peer volume export -o data.tar data
+  peer volume export data | gzip > data.tar.gz";
+
+/// Write the content of a volume as a tar archive
+///
+/// The volume's task is stopped during the export, so that the files are consistent.
+#[derive(Debug, Args)]
+#[command(after_help = EXPORT_EXAMPLES)]
+pub struct Export {
+    /// Name of the volume
+    #[arg(value_name = "VOLUME")]
+    volume: String,
+    /// Write to a file instead of standard output
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Keep the task running; files that change during the export can be inconsistent
+    #[arg(long)]
+    live: bool,
+}
+
+const IMPORT_EXAMPLES: &str = "\
+Examples:
+  peer volume import --node node2 data data.tar            fill it before the first deploy
+  zcat data.tar.gz | peer volume import --replace data -   restore a backup";
+
+/// Create a volume from a tar archive, and bind it to a node
+///
+/// The volume's task is stopped during the import. Existing data is replaced only after the whole
+/// archive has arrived.
+#[derive(Debug, Args)]
+#[command(after_help = IMPORT_EXAMPLES)]
+pub struct Import {
+    /// Name of the volume
+    #[arg(value_name = "VOLUME")]
+    volume: String,
+    /// An uncompressed tar archive, or - for standard input
+    #[arg(value_name = "FILE|-")]
+    file: PathBuf,
+    /// Hostname or ID of the destination (default: the volume's node, or else this node)
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Replace the volume's current data
+    #[arg(long)]
+    replace: bool,
+}
+
+/// Runs a `peer volume` command.
+pub async fn run(command: VolumeCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    match command {
+        VolumeCommand::Ls(args) => ls(&args, client, console).await,
+        VolumeCommand::Inspect(args) => inspect(&args, client, console).await,
+        VolumeCommand::Move(args) => {
+            move_volume(&args.volume, Some(&args.node), args.replace, client, console).await?;
+            console.line(&args.volume)
+        }
+        VolumeCommand::Release(args) => release(&args, client, console).await,
+        VolumeCommand::Export(args) => export(&args, client, console).await,
+        VolumeCommand::Import(args) => import(&args, client, console).await,
+    }
+}
+
+fn volume_path(volume: &str) -> String {
+    format!("/peer/volumes/{}", percent_encode(volume))
+}
+
+/// Returns the path of a move or an import. Without `node`, the agent selects the destination.
+fn transfer_path(volume: &str, action: &str, node: Option<&str>, replace: bool) -> String {
+    let parameters = [("node", node.unwrap_or_default()), ("replace", if replace { "1" } else { "0" })];
+    with_query(&format!("{}/{action}", volume_path(volume)), &parameters)
+}
+
+const HEADER: [&str; 5] = ["NAME", "NODE", "STATE", "SERVICES", "OTHER COPIES"];
+const FIELDS: [&str; 5] = ["Name", "Node", "State", "Services", "OtherCopies"];
+
+async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    args.list.reject_filters("volumes")?;
+    let VolumeList { volumes, unreachable } = client.get("/peer/volumes").await?;
+    list::print_rows(&args.list, &HEADER, volumes.iter().map(row).collect(), console)?;
+    if !unreachable.is_empty() {
+        console.warn(&format!(
+            "copies on these nodes are not listed, because they did not respond: {}",
+            unreachable.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+fn row(volume: &Volume) -> Row {
+    let others = volume.copies.iter().filter(|copy| copy.node_id != volume.node_id);
+    let others: Vec<String> =
+        others.map(|copy| format!("{}{}", copy.hostname, if copy.incomplete { " (incomplete)" } else { "" })).collect();
+    let mut state = capitalize(volume.state.as_str());
+    if !volume.activity.is_empty() {
+        state.push_str(&format!(" (being {})", volume.activity));
+    }
+    let cells =
+        vec![volume.name.clone(), volume.hostname.clone(), state, volume.services.join(", "), others.join(", ")];
+    Row::new(volume.name.clone(), &FIELDS, cells)
+}
+
+async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let (mut bodies, mut errors) = (Vec::new(), Vec::new());
+    for volume in &args.volumes {
+        match client.get_text(&volume_path(volume)).await {
+            Ok(body) => bodies.push(body),
+            Err(error) if error.is_not_found() => errors.push(error.into()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    print_objects::<Volume>(&bodies, InspectFormat::from_flag(args.format.as_deref()), console)?;
+    combine_errors(errors)
+}
+
+async fn release(args: &Release, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut errors = Vec::new();
+    for volume in &args.volumes {
+        match client.post_empty::<UpdateResponse>(&format!("{}/release", volume_path(volume))).await {
+            Ok(response) => {
+                console.print_warnings(&response.warnings);
+                console.line(volume)?;
+            }
+            Err(error) => errors.push(error.into()),
+        }
+    }
+    combine_errors(errors)
+}
+
+async fn move_volume(
+    volume: &str,
+    node: Option<&str>,
+    replace: bool,
+    client: &Client,
+    console: &mut Console,
+) -> Result<(), CliError> {
+    let response = client.post_stream(&transfer_path(volume, "move", node, replace), None, IDLE_TIMEOUT).await?;
+    follow_progress(response, console).await
+}
+
+/// Returns the volumes that are bound to the node with this id.
+pub async fn bound_to(node_id: &str, client: &Client) -> Result<Vec<Volume>, CliError> {
+    let list: VolumeList = client.get(&with_query("/peer/volumes", &[("node", node_id)])).await?;
+    Ok(list.volumes)
+}
+
+/// Moves every volume that is bound to a node. The agent selects the destinations.
+pub async fn move_all(node_id: &str, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut errors = Vec::new();
+    for volume in bound_to(node_id, client).await? {
+        // It may have moved together with an earlier volume. The parameter prevents a second move.
+        let path = with_query(&format!("{}/move", volume_path(&volume.name)), &[("from", node_id)]);
+        let moving = async { follow_progress(client.post_stream(&path, None, IDLE_TIMEOUT).await?, console).await };
+        errors.extend(moving.await.err());
+    }
+    combine_errors(errors)
+}
+
+async fn import(args: &Import, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let input = if args.file == Path::new("-") { duplicate(std::io::stdin()) } else { File::open(&args.file).await };
+    let input = input.map_err(|error| CliError::new(format!("cannot read {}: {error}", args.file.display())))?;
+    let path = transfer_path(&args.volume, "import", args.node.as_deref(), args.replace);
+    let upload = Upload { input, buffer: vec![0; UPLOAD_PART_BYTES] };
+    follow_progress(client.post_stream(&path, Some(upload), IDLE_TIMEOUT).await?, console).await?;
+    console.line(&args.volume)
+}
+
+/// Opens a standard stream as an asynchronous file.
+fn duplicate(stream: impl AsFd) -> std::io::Result<File> {
+    Ok(File::from_std(stream.as_fd().try_clone_to_owned()?.into()))
+}
+
+/// A request body that is read from a file or from standard input.
+pub struct Upload {
+    input: File,
+    buffer: Vec<u8>,
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = std::io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
+        let Self { input, buffer } = self.get_mut();
+        let mut part = ReadBuf::new(buffer);
+        ready!(Pin::new(input).poll_read(context, &mut part))?;
+        let part = part.filled();
+        Poll::Ready((!part.is_empty()).then(|| Ok(Frame::data(Bytes::copy_from_slice(part)))))
+    }
+}
+
+async fn next_part(response: &mut ResponseStream) -> Result<Option<Bytes>, CliError> {
+    let silent = |_| CliError::new(format!("the agent sent nothing for {} s", IDLE_TIMEOUT.as_secs()));
+    Ok(timeout(IDLE_TIMEOUT, response.next()).await.map_err(silent)??)
+}
+
+/// Prints the progress of a move or an import, and returns its result.
+async fn follow_progress(mut response: ResponseStream, console: &mut Console) -> Result<(), CliError> {
+    let mut status = StatusLine::new();
+    let mut buffer = Vec::new();
+    let mut copy_started = Instant::now();
+    let lost = loop {
+        let Some(end) = buffer.iter().position(|byte| *byte == b'\n') else {
+            match next_part(&mut response).await {
+                Ok(Some(part)) if buffer.len() <= MAX_LINE_BYTES => buffer.extend_from_slice(&part),
+                Ok(_) => break CliError::new("the agent's response ended without a result"),
+                Err(error) => break error,
+            }
+            continue;
+        };
+        let line: Vec<u8> = buffer.drain(..=end).collect();
+        let VolumeProgress { stage, volume, hostname, bytes, sha256, error } =
+            parse_response(&String::from_utf8_lossy(&line))?;
+        let size = format_size(bytes);
+        match stage {
+            TransferStage::Stopping => console.note_once(&format!("{volume}: stopping the tasks that use it")),
+            TransferStage::Copying if bytes == 0 => copy_started = Instant::now(),
+            TransferStage::Copying => status.update(&format!("{volume}: copying to {hostname}: {size}"), console),
+            TransferStage::Copied => {
+                status.clear(console);
+                let seconds = copy_started.elapsed().as_secs_f64();
+                console.note(&format!("{volume}: copied {size} to {hostname} in {seconds:.1} s, SHA-256 {sha256}"));
+            }
+            TransferStage::Done => {
+                console.note(&format!("{volume}: bound to {hostname}"));
+                return Ok(());
+            }
+            TransferStage::Failed => {
+                status.clear(console);
+                return Err(CliError::new(format!("{volume}: {}", error.unwrap_or_default().plain_message())));
+            }
+            TransferStage::Other(_) => {}
+        }
+    };
+    status.clear(console);
+    Err(lost.hint("see where the volume is bound with: peer volume ls; it is safe to repeat the command"))
+}
+
+/// A line of progress on stderr. It is redrawn on a terminal, and repeated rarely otherwise.
+struct StatusLine {
+    is_terminal: bool,
+    printed_at: Option<Instant>,
+}
+
+impl StatusLine {
+    fn new() -> Self {
+        Self { is_terminal: std::io::stderr().is_terminal(), printed_at: None }
+    }
+
+    fn update(&mut self, text: &str, console: &mut Console) {
+        let interval = if self.is_terminal { Duration::from_millis(200) } else { LOG_INTERVAL };
+        if self.printed_at.is_none_or(|at| at.elapsed() >= interval) {
+            self.printed_at = Some(Instant::now());
+            console.print_to_err(&if self.is_terminal { format!("\r\x1b[K{text}") } else { format!("{text}\n") });
+        }
+    }
+
+    fn clear(&mut self, console: &mut Console) {
+        if self.printed_at.take().is_some() && self.is_terminal {
+            console.print_to_err("\r\x1b[K");
+        }
+    }
+}
+
+async fn export(args: &Export, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let Some(path) = &args.output else {
+        if std::io::stdout().is_terminal() {
+            return Err(
+                CliError::usage("cannot write a tar archive to a terminal").hint("use --output FILE, or a pipe")
+            );
+        }
+        let mut stdout = duplicate(std::io::stdout())
+            .map_err(|error| CliError::new(format!("cannot write to standard output: {error}")))?;
+        return download(args, &mut stdout, client, console).await;
+    };
+    // A failed export must not replace an earlier backup.
+    let mut partial = path.clone().into_os_string();
+    partial.push(".partial");
+    let write_error = |error| CliError::new(format!("cannot write {}: {error}", path.display()));
+    if tokio::fs::metadata(path).await.is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(CliError::usage(format!("--output {}: not a regular file", path.display()))
+            .hint("redirect standard output instead"));
+    }
+    // The file exists only if an earlier export was killed.
+    let _ = tokio::fs::remove_file(&partial).await;
+    let mut file = tokio::fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&partial)
+        .await
+        .map_err(write_error)?;
+    let saving = async {
+        download(args, &mut file, client, console).await?;
+        file.sync_all().await.map_err(write_error)?;
+        tokio::fs::rename(&partial, path).await.map_err(write_error)
+    };
+    let result = saving.await;
+    if result.is_err() {
+        // The export's own error is the one to report.
+        let _ = tokio::fs::remove_file(&partial).await;
+    }
+    result
+}
+
+async fn download(args: &Export, out: &mut File, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let volume = &args.volume;
+    let path = with_query(&format!("{}/export", volume_path(volume)), &[("live", if args.live { "1" } else { "0" })]);
+    let mut response = client.post_stream(&path, None, EXPORT_START_TIMEOUT).await?;
+    let write_error = |error| CliError::new(format!("cannot write the archive: {error}"));
+    let (mut status, mut bytes) = (StatusLine::new(), 0);
+    let copying = async {
+        while let Some(part) = next_part(&mut response).await.map_err(|error| {
+            CliError::new(format!("the archive of {volume} is incomplete: {error}"))
+                .hint("the agent's log has the reason: journalctl -u peer")
+        })? {
+            out.write_all(&part).await.map_err(write_error)?;
+            bytes += part.len() as u64;
+            if status.is_terminal {
+                status.update(&format!("{volume}: exporting: {}", format_size(bytes)), console);
+            }
+        }
+        out.flush().await.map_err(write_error)
+    };
+    let result = copying.await;
+    status.clear(console);
+    result.inspect(|()| console.note(&format!("{volume}: exported {}", format_size(bytes))))
+}

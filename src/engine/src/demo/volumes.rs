@@ -1,0 +1,146 @@
+//! Volumes of the demo engine. The content of a volume is a tar archive in memory.
+
+use super::DemoEngine;
+use crate::refused;
+use crate::volumes::{ArchiveStream, CopyState, LocalVolume, VolumeSettings, named_mounts};
+use futures_util::{StreamExt, stream};
+use hyper::body::Bytes;
+use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use tokio::sync::{mpsc, watch};
+
+/// Maximum size of one volume.
+const MAX_VOLUME_BYTES: usize = 64 * 1024 * 1024;
+const EMPTY_ARCHIVE: Bytes = Bytes::from_static(&[0; 1024]);
+
+/// All volumes of a demo engine, shared by its clones.
+#[derive(Default)]
+pub(super) struct VolumeStore {
+    /// The volumes of each host, by name.
+    hosts: Mutex<BTreeMap<String, BTreeMap<String, Volume>>>,
+    reads_paused: watch::Sender<bool>,
+}
+
+struct Volume {
+    settings: VolumeSettings,
+    copy: Option<CopyState>,
+    archive: Bytes,
+}
+
+impl DemoEngine {
+    /// Returns the content of a volume on this host.
+    pub fn volume(&self, name: &str) -> Option<Vec<u8>> {
+        self.with_volumes(|volumes| Some(volumes.get(name)?.archive.to_vec()))
+    }
+
+    /// Replaces the content of a volume on this host, as a container could. Creates a missing
+    /// volume.
+    pub fn set_volume(&self, name: &str, archive: &[u8]) {
+        self.with_volumes(|volumes| {
+            let volume = volumes.entry(name.to_owned()).or_insert_with(|| Volume::new(VolumeSettings::default(), None));
+            volume.archive = Bytes::copy_from_slice(archive);
+        });
+    }
+
+    /// Makes every read of a volume wait after half of the content, or lets the reads continue.
+    pub fn set_volume_reads_paused(&self, paused: bool) {
+        self.volumes.reads_paused.send_replace(paused);
+    }
+
+    fn with_volumes<T>(&self, f: impl FnOnce(&mut BTreeMap<String, Volume>) -> T) -> T {
+        let mut hosts = self.volumes.hosts.lock().unwrap_or_else(PoisonError::into_inner);
+        f(hosts.entry(self.host.name.clone()).or_default())
+    }
+
+    /// Checks the volumes that `plan` mounts, creates the missing ones, and marks copies as used.
+    pub(super) fn prepare_volumes(&self, plan: &ContainerPlan) -> Result<(), OpError> {
+        self.with_volumes(|volumes| {
+            for (name, mount) in named_mounts(plan) {
+                let new_volume = || Volume::new(VolumeSettings::requested_by(mount).unwrap_or_default(), None);
+                let volume = volumes.entry(name.to_owned()).or_insert_with(new_volume);
+                volume.describe(name).check_mount(mount, &plan.context.node_hostname)?;
+                volume.copy = None;
+            }
+            Ok(())
+        })
+    }
+
+    pub(crate) async fn list_volumes(&self) -> Result<Vec<LocalVolume>, OpError> {
+        self.store.check_reachable().await?;
+        let mut listed: Vec<LocalVolume> =
+            self.with_volumes(|volumes| volumes.iter().map(|(name, volume)| volume.describe(name)).collect());
+        for volume in &mut listed {
+            volume.users = self.store.volume_users(&self.host, &volume.name);
+        }
+        Ok(listed)
+    }
+
+    pub(crate) async fn open_volume(&self, name: &str) -> Result<ArchiveStream, OpError> {
+        self.store.check_reachable().await?;
+        let archive = self.with_volumes(|volumes| Some(volumes.get(name)?.archive.clone()));
+        let mut first_half = archive.ok_or_else(|| refused(format!("no such volume: {name}")))?;
+        let second_half = first_half.split_off(first_half.len() / 2);
+        let (mut paused, store) = (self.volumes.reads_paused.subscribe(), self.store.clone());
+        let rest = async move {
+            // Fails only if the engine was dropped.
+            let _ = paused.wait_for(|paused| !paused).await;
+            store.check_reachable().await.map(|()| second_half)
+        };
+        Ok(stream::iter([Ok(first_half)]).chain(stream::once(rest)).boxed())
+    }
+
+    pub(crate) async fn write_volume(
+        &self,
+        name: &str,
+        settings: &VolumeSettings,
+        mut parts: mpsc::Receiver<Bytes>,
+    ) -> Result<(), OpError> {
+        self.store.check_reachable().await?;
+        self.with_volumes(|volumes| {
+            volumes.insert(name.to_owned(), Volume::new(settings.clone(), Some(CopyState::Incomplete)))
+        });
+        let mut archive = Vec::new();
+        while let Some(part) = parts.recv().await {
+            if archive.len() + part.len() > MAX_VOLUME_BYTES {
+                return Err(refused(format!("a volume of the demo engine holds at most {MAX_VOLUME_BYTES} bytes")));
+            }
+            archive.extend_from_slice(&part);
+        }
+        self.set_volume(name, &archive);
+        Ok(())
+    }
+
+    pub(crate) async fn change_copy_state(
+        &self,
+        name: &str,
+        from: CopyState,
+        to: Option<CopyState>,
+    ) -> Result<(), OpError> {
+        self.store.check_reachable().await?;
+        self.with_volumes(|volumes| {
+            if let Some(volume) = volumes.get_mut(name).filter(|volume| volume.copy == Some(from)) {
+                volume.copy = to;
+            }
+        });
+        Ok(())
+    }
+
+    pub(crate) async fn remove_volume(&self, owner: ContainerOwner, volume: &LocalVolume) -> Result<(), OpError> {
+        for user in &volume.users {
+            self.store.remove(owner, &user.container).await?;
+        }
+        self.with_volumes(|volumes| volumes.remove(&volume.name));
+        Ok(())
+    }
+}
+
+impl Volume {
+    fn new(settings: VolumeSettings, copy: Option<CopyState>) -> Self {
+        Self { settings, copy, archive: EMPTY_ARCHIVE }
+    }
+
+    fn describe(&self, name: &str) -> LocalVolume {
+        LocalVolume { name: name.to_owned(), settings: self.settings.clone(), copy: self.copy, users: Vec::new() }
+    }
+}

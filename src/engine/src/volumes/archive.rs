@@ -1,0 +1,181 @@
+//! Streaming check of a tar archive, in constant memory.
+//!
+//! Docker extracts an archive that was cut between two entries without an error, and it ignores
+//! the entry of the top directory. The scanner detects the former and reports the latter.
+
+use tar::{EntryType, Header, PaxExtensions};
+
+const BLOCK_BYTES: usize = 512;
+/// Maximum size of one entry's PAX records. Docker has the same limit.
+const MAX_PAX_BYTES: u64 = 1024 * 1024;
+/// An archive ends with this many blocks of zeros.
+const END_BLOCKS: u8 = 2;
+
+/// The reason why the data is not a complete tar archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ArchiveError {
+    #[error("the data is not an uncompressed tar archive, or it is damaged")]
+    InvalidHeader,
+    #[error("the tar archive is incomplete")]
+    Truncated,
+}
+
+/// The attributes of an archive's top directory, `./`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RootDirectory {
+    pub uid: u64,
+    pub gid: u64,
+    pub mode: u32,
+    /// Seconds since the Unix epoch.
+    pub mtime: u64,
+}
+
+/// Follows the headers of an archive that arrives in parts of any size.
+#[derive(Default)]
+pub(super) struct ArchiveScanner {
+    /// The received part of the current header.
+    header: Vec<u8>,
+    /// The number of bytes before the next header.
+    remaining: u64,
+    /// The PAX records for the next entry, and the number of their bytes that are still missing.
+    pax: Vec<u8>,
+    pax_remaining: usize,
+    zero_blocks: u8,
+    root: Option<RootDirectory>,
+}
+
+impl ArchiveScanner {
+    /// Checks the next part of the archive.
+    pub fn scan(&mut self, mut bytes: &[u8]) -> Result<(), ArchiveError> {
+        while !bytes.is_empty() && !self.has_ended() {
+            if self.remaining > 0 {
+                let length = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(bytes.len());
+                let pax_length = self.pax_remaining.min(length);
+                self.pax.extend_from_slice(&bytes[..pax_length]);
+                self.pax_remaining -= pax_length;
+                self.remaining -= length as u64;
+                bytes = &bytes[length..];
+                continue;
+            }
+            let (head, rest) = bytes.split_at((BLOCK_BYTES - self.header.len()).min(bytes.len()));
+            self.header.extend_from_slice(head);
+            bytes = rest;
+            if self.header.len() == BLOCK_BYTES {
+                self.scan_header().ok_or(ArchiveError::InvalidHeader)?;
+                self.header.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the end marker has arrived.
+    pub fn has_ended(&self) -> bool {
+        self.zero_blocks == END_BLOCKS
+    }
+
+    /// Checks that the archive is complete. Returns its top directory, if it has such an entry.
+    pub fn finish(&self) -> Result<Option<RootDirectory>, ArchiveError> {
+        if self.has_ended() { Ok(self.root) } else { Err(ArchiveError::Truncated) }
+    }
+
+    /// Handles a complete header. Returns `None` if it is invalid.
+    fn scan_header(&mut self) -> Option<()> {
+        if self.header == [0; BLOCK_BYTES] {
+            self.zero_blocks += 1;
+            return Some(());
+        }
+        let header = Header::from_byte_slice(&self.header);
+        let mut expected = header.clone();
+        expected.set_cksum();
+        if self.zero_blocks > 0 || header.cksum().ok()? != expected.cksum().ok()? {
+            return None;
+        }
+        let size = match header.entry_type() {
+            EntryType::XHeader => {
+                let size = header.entry_size().ok().filter(|size| *size <= MAX_PAX_BYTES)?;
+                self.pax.clear();
+                self.pax_remaining = usize::try_from(size).ok()?;
+                size
+            }
+            EntryType::GNULongName | EntryType::GNULongLink => header.entry_size().ok()?,
+            kind => {
+                let number = |key: &str, field: std::io::Result<u64>| pax_number(&self.pax, key).or(field.ok());
+                if kind.is_dir() && matches!(&*header.path_bytes(), b"." | b"./") {
+                    let (uid, gid) = (number("uid", header.uid())?, number("gid", header.gid())?);
+                    self.root =
+                        Some(RootDirectory { uid, gid, mode: header.mode().ok()?, mtime: header.mtime().ok()? });
+                }
+                let size = number("size", header.entry_size())?;
+                self.pax.clear();
+                size
+            }
+        };
+        self.remaining = size.checked_next_multiple_of(BLOCK_BYTES as u64)?;
+        Some(())
+    }
+}
+
+/// Returns a numeric PAX record. It overrides a header field that is too small for the value.
+fn pax_number(records: &[u8], key: &str) -> Option<u64> {
+    PaxExtensions::new(records).flatten().find(|record| record.key() == Ok(key))?.value().ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(kind: EntryType, size: u64) -> Header {
+        let mut header = Header::new_ustar();
+        header.set_entry_type(kind);
+        header.set_size(size);
+        header.set_mode(0o700);
+        header.set_uid(70);
+        header.set_gid(71);
+        header.set_mtime(5);
+        header
+    }
+
+    /// Builds an archive whose file is all zeros and has its size only in a PAX record, as files of
+    /// more than 8 GiB do.
+    fn archive() -> Vec<u8> {
+        let mut builder = tar::Builder::new(Vec::new());
+        builder.append_pax_extensions([("uid", b"3000000".as_slice())]).unwrap();
+        builder.append_data(&mut header(EntryType::Directory, 0), "./", std::io::empty()).unwrap();
+        builder.append_pax_extensions([("size", b"1500".as_slice())]).unwrap();
+        builder.append_data(&mut header(EntryType::Regular, 0), "zeros", [0; 1500].as_slice()).unwrap();
+        builder.append_data(&mut header(EntryType::Regular, 2), "x".repeat(300), b"hi".as_slice()).unwrap();
+        builder.into_inner().unwrap()
+    }
+
+    fn scan(bytes: &[u8], part_size: usize) -> Result<Option<RootDirectory>, ArchiveError> {
+        let mut scanner = ArchiveScanner::default();
+        bytes.chunks(part_size).try_for_each(|part| scanner.scan(part))?;
+        scanner.finish()
+    }
+
+    #[test]
+    fn complete_archive_in_parts_of_any_size_yields_top_directory() {
+        for part_size in [1, 511, 512, 513, 1 << 20] {
+            let root = RootDirectory { uid: 3_000_000, gid: 71, mode: 0o700, mtime: 5 };
+            assert_eq!(scan(&archive(), part_size), Ok(Some(root)), "{part_size}");
+        }
+    }
+
+    #[test]
+    fn archive_cut_at_any_point_is_incomplete() {
+        let archive = archive();
+        for length in 0..archive.len() {
+            assert_eq!(scan(&archive[..length], 700), Err(ArchiveError::Truncated), "{length}");
+        }
+    }
+
+    #[test]
+    fn damaged_header_and_oversized_pax_records_are_invalid() {
+        let mut damaged = archive();
+        damaged[3] ^= 1;
+        assert_eq!(scan(&damaged, 700), Err(ArchiveError::InvalidHeader));
+        let mut oversized = header(EntryType::XHeader, MAX_PAX_BYTES + 1);
+        oversized.set_cksum();
+        assert_eq!(scan(oversized.as_bytes(), 700), Err(ArchiveError::InvalidHeader));
+    }
+}

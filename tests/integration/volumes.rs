@@ -1,0 +1,269 @@
+//! Tests of `peer volume` with the built-in engine, whose volumes are tar archives in memory.
+//!
+//! The lab test covers ownership, modes and links on real engines.
+
+use crate::support::cli::{CliCommand, CliHarness, PEER};
+use crate::support::{http, wait_until};
+use peer_engine::DemoEngine;
+use serde_json::Value;
+use std::process::Stdio;
+use tokio::process::Child;
+
+/// Builds an archive that is larger than a frame, and than the buffers of a connection.
+fn archive(content: u8) -> Vec<u8> {
+    let data = vec![content; 3 << 20];
+    let mut header = tar::Header::new_gnu();
+    header.set_size(data.len() as u64);
+    let mut builder = tar::Builder::new(Vec::new());
+    builder.append_data(&mut header, "rows", data.as_slice()).unwrap();
+    builder.into_inner().unwrap()
+}
+
+fn engine(cli: &CliHarness, node: usize) -> DemoEngine {
+    cli.demo.engine.on_host(&format!("node{}", node + 1))
+}
+
+fn has_archive(cli: &CliHarness, node: usize, volume: &str, content: u8) -> bool {
+    engine(cli, node).volume(volume) == Some(archive(content))
+}
+
+/// Starts the service `db` on node2, with `archive(1)` in each of its volumes.
+async fn start_with_db(nodes: usize, volumes: &[&str]) -> CliHarness {
+    let cli = CliHarness::start(PEER, nodes).await;
+    let mounts: String = volumes.iter().map(|name| format!(" --mount src={name},dst=/{name}")).collect();
+    cli.run(0, &format!("service create -d --name db --constraint node.hostname==node2{mounts} demo/greeter:1")).await;
+    wait_for_db(&cli, 0, "node2").await;
+    cli.run(0, "service update -d --constraint-rm node.hostname==node2 db").await;
+    for node in 0..nodes {
+        cli.wait_for_output(node, "service inspect db", |text| text.contains("PreviousSpec")).await;
+        wait_for_db(&cli, node, "node2").await;
+    }
+    volumes.iter().for_each(|name| engine(&cli, 1).set_volume(name, &archive(1)));
+    cli
+}
+
+/// Waits until `node` reports that `data` is bound to `host`, and mounted there and nowhere else.
+async fn wait_for_db(cli: &CliHarness, node: usize, host: &str) {
+    cli.wait_for_output(node, "volume inspect data", |text| {
+        let volume = &serde_json::from_str::<Value>(text).unwrap()[0];
+        let in_use = volume["Copies"].as_array().unwrap().iter().filter(|copy| copy["InUse"] == true);
+        volume["State"] == "bound" && volume["Hostname"] == host && in_use.map(|copy| &copy["Hostname"]).eq([host])
+    })
+    .await;
+}
+
+async fn wait_for_three_voters(cli: &CliHarness) {
+    cli.wait_for_output(0, "status --format json", |text| {
+        serde_json::from_str::<Value>(text).unwrap()["Voters"].as_array().unwrap().len() == 3
+    })
+    .await;
+}
+
+/// Starts a move to node3 through node1, and returns when it has copied half of the volume.
+async fn start_paused_move(cli: &CliHarness) -> Child {
+    cli.demo.engine.set_volume_reads_paused(true);
+    let moving = cli.command(0, "volume move data node3").stderr(Stdio::piped()).spawn().unwrap();
+    cli.wait_for_output(0, "volume ls", |text| {
+        text.contains("Held (being moved)") && text.contains("node3 (incomplete)")
+    })
+    .await;
+    moving
+}
+
+/// Checks that an interrupted move has left the original in use, and that it can be repeated.
+async fn assert_move_can_be_repeated(cli: &CliHarness) {
+    cli.demo.engine.set_volume_reads_paused(false);
+    wait_for_db(cli, 0, "node2").await;
+    assert!(has_archive(cli, 1, "data", 1));
+    let is_ready = |text: &str| text.matches(" Ready ").count() == 3;
+    cli.wait_for_output(0, "node ls", is_ready).await;
+    engine(cli, 1).set_volume("data", &archive(2));
+    cli.run(0, "volume move data node3").await;
+    wait_for_db(cli, 0, "node3").await;
+    assert!(has_archive(cli, 2, "data", 2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
+    let cli = start_with_db(3, &["data", "wal"]).await;
+    let output = cli.try_run(0, "volume move data node3").await;
+    assert!(output.stderr.contains("wal: copied 3.001MiB to node3") && output.stderr.contains("SHA-256"), "{output:?}");
+    assert_eq!(output.expect_success(), "data\n");
+    wait_for_db(&cli, 2, "node3").await;
+    assert!(has_archive(&cli, 2, "data", 1) && has_archive(&cli, 2, "wal", 1) && has_archive(&cli, 1, "data", 1));
+    let list = cli.run(0, "volume ls").await;
+    let rows: Vec<String> =
+        list.lines().skip(1).map(|line| Vec::from_iter(line.split_whitespace()).join(" ")).collect();
+    assert_eq!(rows, ["data node3 Bound db node2", "wal node3 Bound db node2"]);
+    cli.run(0, "volume move data node3").await;
+
+    engine(&cli, 2).set_volume("data", &archive(2));
+    cli.try_run(2, "volume move data node2").await.expect_error("node2 already has data in volume data");
+    assert!(has_archive(&cli, 1, "data", 1));
+    cli.run(2, "volume move --replace data node2").await;
+    wait_for_db(&cli, 0, "node2").await;
+    assert!(has_archive(&cli, 1, "data", 2));
+
+    cli.run(0, "service update -d --constraint-add node.hostname!=node1 db").await;
+    cli.try_run(0, "volume move data node1").await.expect_error("node1 cannot run the tasks of volume data");
+    cli.try_run(0, "volume move data node9").await.expect_error("no such node: node9");
+    cli.try_run(0, "volume inspect other").await.expect_error("no such volume: other");
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_with_killed_client_resumes_task_and_removes_partial_copy() {
+    let cli = start_with_db(3, &["data"]).await;
+    start_paused_move(&cli).await.kill().await.unwrap();
+    wait_until("the partial copy is removed", async || engine(&cli, 2).volume("data").is_none()).await;
+    assert_move_can_be_repeated(&cli).await;
+    cli.demo.shutdown().await;
+}
+
+async fn kill_agent_during_move(node: usize) {
+    let mut cli = start_with_db(3, &["data"]).await;
+    wait_for_three_voters(&cli).await;
+    let moving = start_paused_move(&cli).await;
+    cli.demo.kill(node).await;
+    if node == 0 {
+        // The task resumes although the coordinator stays down.
+        wait_for_db(&cli, 1, "node2").await;
+    }
+    cli.demo.restart(node).await.unwrap();
+    assert!(!moving.wait_with_output().await.unwrap().status.success());
+    assert_move_can_be_repeated(&cli).await;
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_with_killed_coordinator_can_be_repeated() {
+    kill_agent_during_move(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_with_killed_source_can_be_repeated() {
+    kill_agent_during_move(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_with_killed_destination_can_be_repeated() {
+    kill_agent_during_move(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn task_does_not_start_on_incomplete_copy() {
+    let cli = start_with_db(3, &["data"]).await;
+    let _moving = start_paused_move(&cli).await;
+    cli.run(0, "service create -d --name all --mode global --mount src=data,dst=/data demo/greeter:1").await;
+    cli.wait_for_output(0, "service ps --no-trunc all", |text| {
+        text.contains("volume data on node3 is an incomplete copy")
+    })
+    .await;
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn imported_volume_attracts_task_and_exports_same_archive() {
+    let cli = CliHarness::start(PEER, 3).await;
+    let path = |name: &str| cli.dir.path().join(name);
+    std::fs::write(path("one.tar"), archive(1)).unwrap();
+    cli.run(0, "volume import --node node3 data one.tar").await;
+    cli.run(0, "service create -d --name db --mount src=data,dst=/data demo/greeter:1").await;
+    wait_for_db(&cli, 0, "node3").await;
+    let first_task = cli.wait_for_running("db", 1).await[0].task.id;
+    assert!(cli.run(0, "volume export --live data").await.as_bytes() == archive(1));
+    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, first_task);
+    cli.run(0, "volume export -o out.tar data").await;
+    assert!(std::fs::read(path("out.tar")).unwrap() == archive(1));
+    assert_ne!(cli.wait_for_running("db", 1).await[0].task.id, first_task);
+
+    // Failed imports keep the data, and a failed export keeps the earlier file.
+    cli.try_run(0, "volume import data one.tar").await.expect_error("add --replace");
+    std::fs::write(path("cut.tar"), &archive(2)[..(3 << 20) + 512]).unwrap();
+    cli.try_run(0, "volume import --replace data cut.tar").await.expect_error("the tar archive is incomplete");
+    std::fs::write(path("other"), vec![7; 3 << 20]).unwrap();
+    cli.try_run(0, "volume import --replace data other").await.expect_error("not an uncompressed tar archive");
+    cli.try_run(0, "volume import ../data one.tar").await.expect_error("volume name");
+    wait_for_db(&cli, 0, "node3").await;
+    assert!(has_archive(&cli, 2, "data", 1));
+    engine(&cli, 2).set_volume("data", &archive(2)[..2 << 20]);
+    cli.try_run(0, "volume export -o out.tar data").await.expect_error("the archive of data is incomplete");
+    assert!(std::fs::read(path("out.tar")).unwrap() == archive(1) && !path("out.tar.partial").exists());
+
+    std::fs::write(path("two.tar"), archive(2)).unwrap();
+    let stdin = std::fs::File::open(path("two.tar")).unwrap();
+    cli.command(2, "volume import --replace data -").stdin(stdin).run().await.expect_success();
+    wait_for_db(&cli, 0, "node3").await;
+    assert!(has_archive(&cli, 2, "data", 2) && engine(&cli, 2).volume("peer-import.data").is_none());
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
+    let mut cli = start_with_db(3, &["data"]).await;
+    wait_for_three_voters(&cli).await;
+    cli.run(0, "volume export -o backup.tar data").await;
+    wait_for_db(&cli, 0, "node2").await;
+    cli.demo.kill(1).await;
+    cli.wait_for_output(0, "volume ls", |text| text.contains("Unavailable")).await;
+    let link = cli.run(0, "dashboard").await;
+    let addr: std::net::SocketAddr = link.split('/').nth(2).unwrap().parse().unwrap();
+    let metrics = http::get("/metrics").send(addr).await.body;
+    assert!(metrics.contains("peer_volume_unavailable{volume=\"data\",node=\"node2\"} 1\n"), "{metrics}");
+    cli.try_run(0, "volume move data node3").await.expect_error("node2");
+    cli.run(0, "volume import --replace --node node3 data backup.tar").await;
+    wait_for_db(&cli, 0, "node3").await;
+    assert!(has_archive(&cli, 2, "data", 1));
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_names_bound_volume_and_release_starts_task_empty() {
+    let cli = start_with_db(2, &["data"]).await;
+    let drain = cli.try_run(0, "node update --availability drain node2").await;
+    assert!(drain.success() && drain.stderr.contains("volume data is bound to node2, so db cannot run"), "{drain:?}");
+    cli.wait_for_output(0, "service ps --no-trunc db", |text| text.contains("peer volume move data")).await;
+    cli.try_run(0, "volume export -o data.tar data").await.expect_error("node2 is drained or paused");
+    wait_for_db(&cli, 0, "node2").await;
+
+    assert_eq!(cli.run(0, "volume release data").await, "data\n");
+    wait_for_db(&cli, 0, "node1").await;
+    assert!(has_archive(&cli, 1, "data", 1) && !has_archive(&cli, 0, "data", 1));
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_with_move_volumes_moves_data_to_suitable_node() {
+    let cli = start_with_db(3, &["data", "wal"]).await;
+    cli.try_run(0, "node update --label-add a=b --move-volumes node2")
+        .await
+        .expect_error("requires --availability drain");
+    cli.run(0, "node update --availability pause node1").await;
+    engine(&cli, 2).set_volume("wal", &archive(2));
+    let drain = "node update --availability drain --move-volumes node2";
+    cli.try_run(0, drain).await.expect_error("node2 was not drained");
+    assert!(!cli.run(0, "node ls").await.contains("Drain") && has_archive(&cli, 2, "wal", 2));
+
+    cli.run(0, "node update --availability active node1").await;
+    cli.run(0, drain).await;
+    wait_for_db(&cli, 0, "node1").await;
+    assert!(has_archive(&cli, 0, "data", 1) && has_archive(&cli, 0, "wal", 1));
+    assert!(cli.run(0, "node ls").await.contains("Drain"));
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changed_volume_options_fail_deploy_and_name_node_and_volume() {
+    let cli = CliHarness::start(PEER, 2).await;
+    let deploy = async |device: &str| {
+        let service = "db: {image: 'demo/greeter:1', volumes: ['data:/data'], deploy: {placement: {constraints: [node.hostname==node2]}, update_config: {monitor: 100ms}}}";
+        let volume = format!("data: {{driver_opts: {{type: none, o: bind, device: {device}}}}}");
+        cli.write_file("stack.yml", &format!("services: {{{service}}}\nvolumes: {{{volume}}}\n"));
+        cli.try_run(0, "stack deploy --resolve-image never -c stack.yml st").await
+    };
+    deploy("/srv/old").await.expect_success();
+    let output = deploy("/srv/new").await;
+    let expected = "volume st_data already exists on node2 with other options (device)";
+    assert!(!output.success() && output.text().contains(expected), "{output:?}");
+    cli.demo.shutdown().await;
+}
