@@ -10,21 +10,25 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     #[error(
-        "volume {0} is not bound to a node, so there is no single copy of its data; see where it exists with: peer volume inspect {0}"
+        "volume {0} is not bound to a node, so there is no single copy of its data; see where it exists with: peer \
+         volume inspect {0}"
     )]
     NotBound(String),
     #[error(
-        "volume {volume} does not exist on {host}; to let its task start with an empty volume: peer volume release {volume}"
+        "volume {volume} does not exist on {host}; to let its task start with an empty volume: peer volume release \
+         {volume}"
     )]
     Missing { volume: String, host: String },
     #[error("volume {volume} on {host} is an incomplete copy; repeat the import that wrote it")]
     Incomplete { volume: String, host: String },
     #[error(
-        "{host} already has data in volume {volume}, possibly from before an earlier move; to overwrite it, add --replace"
+        "{host} already has data in volume {volume}, possibly from before an earlier move; to overwrite it, add \
+         --replace"
     )]
     Exists { volume: String, host: String },
     #[error(
-        "volume {volume} on {host} keeps its data outside the engine, in a host path, a device or a plugin; copy that data yourself, then run: peer volume release {volume}"
+        "volume {volume} on {host} keeps its data outside the engine, in a host path, a device or a plugin; copy \
+         that data yourself, then run: peer volume release {volume}"
     )]
     External { volume: String, host: String },
     #[error("container {container} on {host} mounts volume {volume}; remove that container first")]
@@ -38,7 +42,8 @@ pub enum VolumeError {
     #[error("the binding of volume {0} changed in the meantime; check it with `peer volume ls` and repeat the command")]
     HoldLost(String),
     #[error(
-        "{host} is drained or paused, so the task of volume {volume} could not start again after the export; make the node active, or add --live"
+        "{host} is drained or paused, so the task of volume {volume} could not start again after the export; make \
+         the node active, or add --live"
     )]
     NotActive { volume: String, host: String },
     #[error("a task may still use volume {0}; repeat the command")]
@@ -46,7 +51,8 @@ pub enum VolumeError {
     #[error("a majority of the voters is not available; see which are down with: peer status")]
     NoQuorum,
     #[error(
-        "volume {volume} is copied, but its binding to {host} is pending until a majority of the voters is available; check the result with: peer volume ls"
+        "volume {volume} is copied, but its binding to {host} is pending until a majority of the voters is \
+         available; check the result with: peer volume ls"
     )]
     BindPending { volume: String, host: String },
     #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
@@ -56,7 +62,8 @@ pub enum VolumeError {
     )]
     NoDestination(String),
     #[error(
-        "{host} is down, so volume {volume} cannot be read; start that node, or restore a backup with: peer volume import --replace --node NODE {volume} FILE"
+        "{host} is down, so volume {volume} cannot be read; start that node, or restore a backup with: peer volume \
+         import --replace --node NODE {volume} FILE"
     )]
     SourceDown { volume: String, host: String },
     #[error("the checksum of the received data differs from the sender's; repeat the command")]

@@ -234,7 +234,7 @@ impl Transfer {
         // A report is dropped if the client is slow or gone.
         let send = |progress| drop(reports.try_send(progress));
         for PlannedCopy { name, settings, source, .. } in &self.copies {
-            // An import does not wait for other nodes. They may be down, and their data is not used.
+            // An import does not wait for other nodes. They may be down, and their data is unused.
             let node = source.as_ref().unwrap_or(&self.destination).node;
             holds.wait_stopped(name, node, || send(self.report(TransferStage::Stopping, name))).await?;
             let on_progress = |bytes| send(VolumeProgress { bytes, ..self.report(TransferStage::Copying, name) });
