@@ -31,3 +31,4 @@ mod snapshots;
 mod standby;
 mod top;
 mod transport;
+mod volumes;

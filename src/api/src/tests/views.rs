@@ -274,6 +274,7 @@ pub fn snapshot() -> Snapshot {
         tasks,
         nodes,
         networks,
+        volumes: Vec::new(),
         cluster,
         network_status,
         agent_warnings: Vec::new(),
