@@ -223,7 +223,8 @@ async fn drain_names_bound_volume_and_release_starts_task_empty() {
     let drain = cli.try_run(0, "node update --availability drain node2").await;
     assert!(drain.success() && drain.stderr.contains("volume data is bound to node2, so db cannot run"), "{drain:?}");
     cli.wait_for_output(0, "service ps --no-trunc db", |text| text.contains("peer volume move data")).await;
-    cli.try_run(0, "volume export -o data.tar data").await.expect_error("node2 is drained or paused");
+    // The export stops the task, which must then resume on the drained node.
+    cli.run(0, "volume export -o data.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
 
     assert_eq!(cli.run(0, "volume release data").await, "data\n");

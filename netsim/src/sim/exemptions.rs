@@ -36,8 +36,6 @@ exemptions! {
     RestoreWithoutVoters = "restore-without-voters",
     /// A restored node does not start while it is cut off from the nodes with later state.
     RestoredNodeIsolated = "restored-node-isolated",
-    /// Only one node at a time has a clock that is wrong by days.
-    SeveralWrongClocks = "several-wrong-clocks",
     /// Operators replace a machine whose clock was days ahead.
     ClockWasAhead = "clock-was-ahead",
     /// After a disk rollback, operators remove the ids of destroyed machines.
@@ -56,8 +54,6 @@ exemptions! {
     OvercommittedNode = "overcommitted-node",
     /// A node with a restored disk may report an earlier status of a task again.
     StatusAfterRestore = "status-after-restore",
-    /// An acknowledged write may be lost if the disks that have it are restored from snapshots.
-    WriteOnRestoredDisks = "write-on-restored-disks",
     /// A write may be lost if a sole voter acknowledged it while its clock was days ahead.
     SoleVoterClockAhead = "sole-voter-clock-ahead",
     /// A node with a restored disk that reaches no other node may start a task on a moved volume.

@@ -303,16 +303,13 @@ fn roll_back_disk(ctx: &mut Context, cluster: &mut Cluster, n: usize, min_age_us
     ctx.schedule_in(down_us, SimEvent::Start { node: n });
 }
 
-/// Moves a node's wall clock by days, and returns whether it did. Only one node is affected at
-/// a time. A forward jump also requires that a quorum survives without the node, because the
-/// node will be replaced.
+/// Moves a node's wall clock by days, and returns whether it did. A forward jump requires that a
+/// quorum survives without the node, because the node will be replaced.
 fn start_large_clock_jump(ctx: &mut Context, cluster: &mut Cluster, n: usize, offset_ms: i64) -> bool {
     let is_ahead = offset_ms > 0;
-    let other_jump_active = cluster.nodes.iter().any(|node| node.clock_jump_ms != 0 || node.writes_rejected);
     if cluster.nodes[n].core.is_none()
         || cluster.nodes[n].clock_jump_ms != 0
         || cluster.nodes[n].writes_rejected
-        || other_jump_active && ctx.is_exempt(Exemption::SeveralWrongClocks)
         || is_ahead && !may_destroy(ctx, cluster, n)
     {
         return false;

@@ -1,7 +1,8 @@
 //! Simulator tests: a few seeds of each profile, determinism, and the regression plans in `seeds/`.
 
+use netsim::sim::exemptions::Exemption;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{Fault, Op, Plan, PlannedFault, PlannedOp};
+use netsim::sim::plan::{Fault, Op, Plan, PlannedFault, PlannedOp, ServiceParams};
 use netsim::sim::run::{TraceLevel, run};
 use netsim::sim::scale::cluster::BenchCluster;
 use netsim::sim::trace::TimelineEvent;
@@ -101,6 +102,49 @@ fn leader_that_cannot_make_progress_is_replaced() {
         });
         let elections: Vec<_> = elections.collect();
         assert!(matches!(elections[..], [(0, 0), (16..26, 1..)]), "{fault:?}: {elections:?}");
+    }
+}
+
+/// Both replicas run on the node that fails, and a client sends requests throughout.
+#[test]
+fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
+    const FAILS_AT_S: u64 = 30;
+    for (seed, survivor) in (1..11).flat_map(|seed| [(seed, 0), (seed, 1)]) {
+        let mut plan = generate_plan(seed, Profile::Calm, RunSize { nodes: 2, secs: 90 });
+        let availability = |to: &str| Op::Availability { target: survivor, to: to.to_owned() };
+        let create = Op::Create { service: "web".to_owned(), spec: ServiceParams::plain(2, 8_000) };
+        let ops = [(3_000, availability("pause")), (4_000, create), (20_000, availability("active"))];
+        plan.ops = ops.map(|(at_ms, op)| PlannedOp { at_ms, node: 0, retry_after_ms: None, op }).into();
+        let fault = Fault::PowerOffOthers { survivors: vec![survivor], down_ms: 30_000 };
+        plan.faults = vec![PlannedFault { at_ms: FAILS_AT_S * 1_000, fault }];
+        (plan.conditions.engine_latency_us, plan.conditions.rebalance_delay_s) = (10_000, None);
+        let outcome = run(&plan, TraceLevel::Events);
+        assert_eq!(outcome.violation, None, "seed {seed}, survivor {survivor}");
+        let started_at_us = outcome.trace.marks.iter().find_map(|(at_us, event)| {
+            matches!(event, TimelineEvent::Container { node, running: true, .. } if *node == survivor).then_some(*at_us)
+        });
+        let secs = started_at_us.unwrap() as f64 / 1e6 - FAILS_AT_S as f64;
+        println!("seed {seed}: n{survivor} started a replica after {secs:.1} s");
+        assert!((0.0..9.0).contains(&secs), "seed {seed}, survivor {survivor}: {secs} s");
+    }
+}
+
+/// A change to the core shifts the timing of a run, so each plan is tried with several seeds. If no
+/// seed fails any more, the limitation may be gone: sweep without the exemption, and remove it.
+#[test]
+fn every_exemption_has_a_plan_that_fails_without_it() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds/limitations");
+    let documented = include_str!("../../../docs/limitations.md");
+    for exemption in Exemption::ALL {
+        let name = exemption.name();
+        assert!(documented.contains(&format!("`{name}`")), "docs/limitations.md does not list {name}");
+        let plan = Plan::parse(&std::fs::read_to_string(dir.join(format!("{name}.toml"))).unwrap()).unwrap();
+        assert_eq!(plan.without_exemption, Some(*exemption));
+        let violation = |plan: &Plan| run(plan, TraceLevel::Off).violation.map(|violation| violation.invariant);
+        let mut variants = (plan.seed..plan.seed + 200).map(|seed| Plan { seed, ..plan.clone() });
+        let failing = variants.find(|variant| violation(variant).as_ref() == Some(&plan.invariant));
+        let failing = failing.unwrap_or_else(|| panic!("{name} no longer violates {}", plan.invariant));
+        assert_eq!(violation(&Plan { without_exemption: None, ..failing }), None, "{name} with its exemption");
     }
 }
 

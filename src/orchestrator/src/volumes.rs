@@ -73,6 +73,10 @@ impl VolumeTable {
     }
 }
 
+fn is_working(node: &NodeInfo) -> bool {
+    node.liveness == Liveness::Alive && node.description.engine == EngineState::Ready && !node.spec.removed
+}
+
 impl ServiceReconciler<'_> {
     pub(super) fn claims(&self, task: &Task) -> Vec<VolumeClaim> {
         let Some(spec) = self.specs.get(&task.revision).filter(|spec| !spec.task.container.mounts.is_empty()) else {
@@ -110,6 +114,17 @@ impl ServiceReconciler<'_> {
     pub(super) fn is_with_data(&self, task: &Task) -> bool {
         let is_member = |node: NodeId| self.nodes.get(&node).is_some_and(|node| !node.spec.removed);
         matches!(self.binding_of(task), Ok(Some(binding)) if task.node == Some(binding.node) && is_member(binding.node))
+    }
+
+    /// Returns true if `node` is drained or paused, and a hold stopped the slot's last task there. The
+    /// node then accepts the next task, so that a failed move leaves the service running.
+    pub(super) fn resumes_after_hold(&self, task: &Task, node: NodeId) -> bool {
+        let is_inactive = |info: &NodeInfo| is_working(info) && info.spec.availability != Availability::Active;
+        let placed = || self.tasks.all().filter(|t| t.slot == task.slot && t.node.is_some());
+        let last = placed().max_by_key(|t| (t.created, t.id));
+        self.nodes.get(&node).is_some_and(is_inactive)
+            && placed().all(|t| !t.desired.is_live() && (t.node != Some(node) || self.is_terminal(t.id)))
+            && last.is_some_and(|last| last.node == Some(node) && last.message == VOLUME_STOP_REASON)
     }
 
     /// Explains why the node of `binding` cannot run a task.
@@ -155,12 +170,7 @@ impl ServiceReconciler<'_> {
     /// An operator releases a volume to get its task off a node that is unavailable or drained, so
     /// such a node gets no new bindings.
     pub(super) fn bind_volumes(&mut self) {
-        let is_usable = |node: &NodeInfo| {
-            node.liveness == Liveness::Alive
-                && node.description.engine == EngineState::Ready
-                && node.spec.availability != Availability::Drain
-                && !node.spec.removed
-        };
+        let is_usable = |node: &NodeInfo| is_working(node) && node.spec.availability != Availability::Drain;
         let mut unbound = Vec::new();
         for task in self.tasks.live().filter(|task| !task.is_finished(self.tasks.status(task.id))) {
             let claims = self.claims(task).into_iter().filter(|c| c.is_writable && self.volumes.get(c).is_none());

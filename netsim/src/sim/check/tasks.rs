@@ -28,6 +28,7 @@ use peer_model::record::{Key, Record, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::spec;
 use peer_model::task::{DesiredState, Slot, Task};
+use peer_model::volume::VOLUME_STOP_REASON;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// P7 is checked once per this many events in which the leader wrote a task.
@@ -260,7 +261,12 @@ pub fn check_placement(ctx: &mut Context, core: &Core, task: &Task, target: Node
     if view.liveness > Liveness::Suspect {
         return Some(("P4", format!("{id:?} was assigned to a node that is {:?}", view.liveness)));
     }
-    if view.spec.availability != Availability::Active && matches!(task.slot, Slot::Replica(_)) {
+    // A task that was stopped for a copy of its volume resumes on its node.
+    let was_held = |t: &Task| {
+        (t.service, t.slot, t.node) == (task.service, task.slot, Some(target)) && t.message == VOLUME_STOP_REASON
+    };
+    let resumes = || core.inspect().store().tasks().any(was_held);
+    if view.spec.availability != Availability::Active && matches!(task.slot, Slot::Replica(_)) && !resumes() {
         return Some(("D1", format!("{id:?} was assigned to a node that is {:?}", view.spec.availability)));
     }
     let spec = core.inspect().parsed_spec(task.revision)?;

@@ -157,11 +157,12 @@ struct RareFault {
     fault: fn(&Plan, &mut Rng) -> Option<PlannedFault>,
 }
 
-const RARE_FAULTS: [RareFault; 4] = [
+const RARE_FAULTS: [RareFault; 5] = [
     RareFault { purpose: "wall leap", permille: [60, 150, 300, 150], fault: large_clock_jump },
     RareFault { purpose: "very narrow", permille: [60, 150, 300, 100], fault: very_low_bandwidth },
     RareFault { purpose: "full at work", permille: [60, 150, 300, 150], fault: disk_full_during_request },
     RareFault { purpose: "cut at work", permille: [60, 150, 300, 150], fault: isolate_leader_during_update },
+    RareFault { purpose: "second clock", permille: [300, 300, 300, 300], fault: second_clock_jump },
 ];
 
 impl RareFault {
@@ -193,6 +194,12 @@ fn large_clock_jump(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     let (duration_ms, replace_after_ms) = (rng.between(1_000, 40_000), rng.between(1_000, 20_000));
     let fault = Fault::LargeClockJump { node: rng.index(plan.nodes), offset_ms, duration_ms, replace_after_ms };
     Some(PlannedFault { at_ms, fault })
+}
+
+/// Moves a second wall clock by days while the first one is wrong.
+fn second_clock_jump(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let first = plan.faults.iter().find(|planned| matches!(planned.fault, Fault::LargeClockJump { .. }))?;
+    Some(PlannedFault { at_ms: first.at_ms + rng.below(first.fault.duration_ms()), ..large_clock_jump(plan, rng)? })
 }
 
 /// Limits the bandwidth to little more than an idle cluster needs.

@@ -41,11 +41,6 @@ pub enum VolumeError {
     StillRunning { volume: String, service: String, seconds: u64 },
     #[error("the binding of volume {0} changed in the meantime; check it with `peer volume ls` and repeat the command")]
     HoldLost(String),
-    #[error(
-        "{host} is drained or paused, so the task of volume {volume} could not start again after the export; make \
-         the node active, or add --live"
-    )]
-    NotActive { volume: String, host: String },
     #[error("a task may still use volume {0}; repeat the command")]
     NotStopped(String),
     #[error("a majority of the voters is not available; see which are down with: peer status")]
@@ -111,7 +106,6 @@ impl From<VolumeError> for ApiError {
             | Mounted { .. }
             | Busy(_)
             | HoldLost(_)
-            | NotActive { .. }
             | Unsuitable { .. }
             | NoDestination(_) => StatusCode::CONFLICT,
             Upload(_) | Cancelled => StatusCode::BAD_REQUEST,

@@ -18,7 +18,6 @@ use peer_api_types::{TransferStage, VolumeProgress};
 use peer_core::io::VolumeChange;
 use peer_engine::volumes::{LocalVolume, VolumeSettings};
 use peer_model::ids::NodeId;
-use peer_model::node::Availability;
 use peer_model::volume::HoldPurpose;
 use std::io;
 use std::sync::Arc;
@@ -336,10 +335,7 @@ pub async fn start_export(
 ) -> Result<mpsc::Receiver<ExportItem>, VolumeError> {
     let source = Endpoint::of_volume(snapshot, name)?;
     if !live {
-        let is_in_use = find_source(&api, &source, name).await?.users.iter().any(|user| user.is_running);
-        if is_in_use && snapshot.node(source.node).is_some_and(|node| node.spec.availability != Availability::Active) {
-            return Err(VolumeError::NotActive { volume: name.to_owned(), host: source.host });
-        }
+        find_source(&api, &source, name).await?;
     }
     let (out, items) = mpsc::channel(QUEUE_CAPACITY);
     let name = name.to_owned();

@@ -77,8 +77,9 @@ fn drain_keeps_task_serving_and_names_commands() {
 }
 
 #[test]
-fn hold_stops_task_until_its_coordinator_restarts() {
+fn task_resumes_on_drained_node_when_coordinator_of_hold_restarts() {
     let (mut harness, node) = database();
+    harness.node(node).spec.availability = Availability::Drain;
     let hold =
         VolumeHold { node: id(1), boot_id: harness.nodes[&id(1)].description.boot_id, purpose: HoldPurpose::Move };
     harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
