@@ -17,9 +17,20 @@ async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str
         return;
     }
     let format_args: Vec<&str> = format.into_iter().flat_map(|format| ["--format", format]).collect();
-    let expected = docker(cli.dir.path()).socket(&cli.demo.socket(0)).words(args).args(&format_args).run().await;
-    let actual = cli.command(0, args).args(&format_args).run().await.expect_success();
-    assert_eq!(actual, expected.stdout, "{args} {format_args:?}");
+    let run_docker =
+        async || docker(cli.dir.path()).socket(&cli.demo.socket(0)).words(args).args(&format_args).run().await.stdout;
+    let mut expected = run_docker().await;
+    loop {
+        let actual = cli.command(0, args).args(&format_args).run().await.expect_success();
+        if actual == expected {
+            return;
+        }
+        // Ages such as "1 second ago" can change between two commands. Only that excuses a difference.
+        let earlier = std::mem::replace(&mut expected, run_docker().await);
+        if earlier == expected {
+            assert_eq!(actual, expected, "{args} {format_args:?}");
+        }
+    }
 }
 
 /// Returns the content of the file `target` in each running task of the service.

@@ -42,8 +42,6 @@ exemptions! {
     LostMachinesAfterRestore = "lost-machines-after-restore",
     /// Operators power off a removed node that has no member left to contact.
     StrandedNode = "stranded-node",
-    /// Operators create a network again that was removed while a service started to use it.
-    RemovedNetworkInUse = "removed-network-in-use",
     /// A fault and a planned stop together may exceed the disruption budget.
     BudgetDuringFault = "budget-during-fault",
     /// A cancelled replacement may start serving before its node stops it.
@@ -54,8 +52,6 @@ exemptions! {
     OvercommittedNode = "overcommitted-node",
     /// A node with a restored disk may report an earlier status of a task again.
     StatusAfterRestore = "status-after-restore",
-    /// A write may be lost if a sole voter acknowledged it while its clock was days ahead.
-    SoleVoterClockAhead = "sole-voter-clock-ahead",
     /// A node with a restored disk that reaches no other node may start a task on a moved volume.
     VolumeAfterRestore = "volume-after-restore",
 }

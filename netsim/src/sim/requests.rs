@@ -90,10 +90,8 @@ impl Requests {
                     if nodes[node].write_failed_at > request.sent_at {
                         ctx.coverage.hit("a write was acknowledged after a full disk had failed it");
                     }
-                    check
-                        .records
-                        .check_committed_write(ctx, nodes, &request, accepted.index)
-                        .then_some(Response::Acknowledged)
+                    check.records.check_committed_write(ctx, nodes, &request, accepted.index);
+                    Some(Response::Acknowledged)
                 }
             }
             Err(error) => {

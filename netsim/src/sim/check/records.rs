@@ -291,17 +291,9 @@ impl RecordChecker {
 
     /// Checks S3 for a write that was acknowledged: a majority of the voters must have it on disk.
     /// The voter set may have changed while the request was waiting.
-    ///
-    /// Returns false if the write is exempt from all later checks.
-    pub fn check_committed_write(
-        &mut self,
-        ctx: &mut Context,
-        nodes: &Nodes,
-        request: &PendingRequest,
-        index: Hlc,
-    ) -> bool {
+    pub fn check_committed_write(&mut self, ctx: &mut Context, nodes: &Nodes, request: &PendingRequest, index: Hlc) {
         let (n, key) = (request.node, &request.key);
-        let Some(core) = nodes[n].core.as_ref() else { return false };
+        let Some(core) = nodes[n].core.as_ref() else { return };
         let used = self.leader_voters.iter().filter(|(_, used_at)| *used_at >= request.sent_at).map(|(set, _)| set);
         let voter_sets: Vec<&VoterSet> = used.chain([core.inspect().voter_set()]).collect();
         // A disk that was destroyed or restored since the request may have had the write.
@@ -317,15 +309,7 @@ impl RecordChecker {
                 format!("n{n} acknowledged {key:?}, but no majority of the voters has it on disk")
             });
         }
-        // A sole voter commits writes on its own. If its clock was days ahead, the other nodes
-        // reject those writes and the machine is replaced, so the writes are lost.
-        let is_rejected = |voter: &NodeId| nodes.index_of(*voter).is_none_or(|o| nodes[o].writes_rejected);
-        let is_lost =
-            core.inspect().voter_set().voters.iter().all(is_rejected) && ctx.is_exempt(Exemption::SoleVoterClockAhead);
-        if !is_lost {
-            self.committed_writes.push((key.clone(), index));
-        }
-        !is_lost
+        self.committed_writes.push((key.clone(), index));
     }
 
     /// Checks S3 for the removal of a node that node `n` accepted without a quorum. It must be on

@@ -2,7 +2,7 @@
 
 use peer_model::ids::ServiceId;
 use peer_model::limits;
-use peer_model::record::{Key, RevisionId, Value};
+use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::Rollout;
 use peer_model::time::Now;
 use peer_store::Store;
@@ -30,8 +30,10 @@ pub fn collect(
         let (service, revisions) = (service_revisions[0].0, service_revisions.iter().map(|(_, revision)| *revision));
         let (referenced, history) = match store.service(service) {
             Some(s) => {
-                let own_count = revisions.clone().filter(|r| !s.is_revision_of_predecessor(*r)).count();
-                ([Some(s.current), s.previous], own_count.min(limits::MAX_REVISIONS))
+                // A revision from just before the creation can belong to a concurrent creation, which
+                // the next leader may commit instead.
+                let is_kept = |r: &RevisionId| !s.is_revision_of_predecessor(*r) || is_recent(r.hlc, now);
+                ([Some(s.current), s.previous], revisions.clone().filter(is_kept).count().min(limits::MAX_REVISIONS))
             }
             None if was_removed_recently(store, service, now) => continue,
             None => ([None; 2], 0),
@@ -46,6 +48,9 @@ pub fn collect(
 }
 
 fn was_removed_recently(store: &Store, service: ServiceId, now: Now) -> bool {
-    let removed = store.record(&Key::Service(service)).map(|r| r.stamp.hlc.wall());
-    removed.is_some_and(|at| at.0 + REVISION_RETENTION.as_millis() as u64 > now.wall.0)
+    store.record(&Key::Service(service)).is_some_and(|removal| is_recent(removal.stamp.hlc, now))
+}
+
+fn is_recent(time: Hlc, now: Now) -> bool {
+    time.wall().0 + REVISION_RETENTION.as_millis() as u64 > now.wall.0
 }
