@@ -42,6 +42,8 @@ exemptions! {
     LostMachinesAfterRestore = "lost-machines-after-restore",
     /// Operators power off a removed node that has no member left to contact.
     StrandedNode = "stranded-node",
+    /// Operators create a network again that was removed while a service started to use it.
+    RemovedNetworkInUse = "removed-network-in-use",
     /// A fault and a planned stop together may exceed the disruption budget.
     BudgetDuringFault = "budget-during-fault",
     /// A cancelled replacement may start serving before its node stops it.

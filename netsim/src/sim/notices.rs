@@ -28,6 +28,7 @@ pub fn describe(nodes: &Nodes, n: usize, notice: &Notice) -> String {
             format!("task {task:?}{suffix} {phase} {error}")
         }
         Notice::RolloutState { state, message, .. } => format!("rollout {state}: {message}"),
+        Notice::RebalanceStarted { service, moves } => format!("rebalances {service:?} with {moves} moves"),
         Notice::Removed => "was removed from the cluster".to_owned(),
         Notice::Warning(text) | Notice::WriteConflict { message: text, .. } => format!("warning: {text}"),
     }

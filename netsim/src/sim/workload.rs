@@ -7,7 +7,7 @@ use super::cluster::Cluster;
 use super::context::Context;
 use super::event::SimEvent;
 use super::exemptions::Exemption;
-use super::plan::{Op, Plan, PlannedOp};
+use super::plan::{NetworkParams, Op, Plan, PlannedOp};
 use super::requests::PendingRequest;
 use super::spec;
 use super::volumes::{self, VolumeMoves};
@@ -121,6 +121,29 @@ impl Workload {
         ctx.coverage.hit("a node joined a running cluster");
         cluster.nodes[node].gone = false;
         ctx.schedule_in(MS, SimEvent::Start { node });
+    }
+}
+
+/// Creates a network again that was removed although a service needs it, as an operator would.
+///
+/// A node refuses to remove a network that is in use, but another node may have accepted the
+/// service at the same time.
+pub fn recreate_missing_network(ctx: &mut Context, cluster: &mut Cluster) {
+    let Some(leader) = cluster.nodes.leader(ctx.now) else { return };
+    let Some(inspector) = cluster.nodes[leader].core.as_ref().map(|core| core.inspect()) else { return };
+    let store = inspector.store();
+    let live = store.tasks().filter(|task| task.desired.is_live());
+    let specs = live.filter_map(|task| inspector.parsed_spec(task.revision));
+    let names = specs.flat_map(|spec| &spec.task.container.networks).map(|reference| &reference.target);
+    let exists = |name: &String| store.objects(ObjectKind::Network).any(|network| network.name == *name);
+    let Some(name) = names.filter(|name| !exists(name)).min() else { return };
+    if !ctx.is_exempt(Exemption::RemovedNetworkInUse) {
+        return;
+    }
+    let op = Op::CreateNetwork { network: name.clone(), spec: NetworkParams::default() };
+    ctx.log(Some(leader), || format!("operator: {op:?}"));
+    if let Some((request, _)) = build_request(cluster, leader, &op) {
+        cluster.request(ctx, leader, request, None);
     }
 }
 

@@ -28,7 +28,7 @@ use super::event::{MeshSimEvent, SimEvent};
 use super::faults::{self, FaultInjector};
 use super::metrics::Metrics;
 use super::plan::Plan;
-use super::workload::Workload;
+use super::workload::{self, Workload};
 use super::{router, standalone, volumes};
 use peer_core::io::{Event, MeshEvent};
 
@@ -190,6 +190,7 @@ impl World {
         if ctx.faults_ended {
             faults::remove_replaced(ctx, cluster);
             faults::power_off_stranded_node(ctx, cluster);
+            workload::recreate_missing_network(ctx, cluster);
             volumes::release_lost(ctx, cluster);
             self.convergence.check(ctx, &cluster.nodes, &cluster.check);
         } else if ctx.now >= self.faults_end_at {

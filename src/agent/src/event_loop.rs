@@ -445,6 +445,9 @@ impl EventLoop {
                 // The field name `message` is taken by the log line's own text.
                 tracing::info!(%service, change, state, detail = message, "rollout");
             }
+            Notice::RebalanceStarted { service, moves } => {
+                tracing::info!(%service, moves, "rebalancing automatically; see `peer cluster settings`");
+            }
             Notice::Removed => {
                 self.removed = true;
                 if self.leaving {

@@ -298,6 +298,13 @@ pub enum Notice {
         /// The rollout's status message.
         message: String,
     },
+    /// This node, as the leader, started to rebalance a service by itself.
+    RebalanceStarted {
+        /// The service whose tasks are moved.
+        service: ServiceId,
+        /// The number of tasks to move.
+        moves: usize,
+    },
     /// A pending write of this node lost to another write.
     WriteConflict {
         /// The `Version.Index` that the write's client received.

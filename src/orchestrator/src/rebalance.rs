@@ -8,6 +8,7 @@ use super::soft_state::SoftState;
 use super::{Change, ReconcileInput, ServiceReconciler, ServiceState, scheduler_with_reservations};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::MAX_REBALANCE_MOVES;
+use peer_model::node::Liveness;
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase};
@@ -27,7 +28,7 @@ pub enum RebalanceError {
     )]
     HasLocalData,
     /// A rollout is active or paused, or a task is not running.
-    #[error("it is being updated, or not all of its tasks are running: try again when `peer service ps` shows them")]
+    #[error("its update is running or paused, or not all of its tasks are running: see `peer service ps`")]
     NotConverged,
 }
 
@@ -92,16 +93,21 @@ impl<'a> Distribution<'a> {
         let spec = state.specs.get(&revision).ok_or(RebalanceError::NotConverged)?;
         let Mode::Replicated(replicas) = spec.mode else { return Err(RebalanceError::NotReplicated) };
         let (mut tasks, mut failing_nodes) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+        if replicas <= 1 {
+            return Ok(Self { service: state.service.id, spec, nodes: input.nodes, tasks, failing_nodes });
+        }
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
         for (task, status) in &state.tasks {
-            if replicas > 1 && (spec.has_local_data() || !spec.volume_claims(spec, task.service, task.slot).is_empty())
-            {
+            if spec.has_local_data() || !spec.volume_claims(spec, task.service, task.slot).is_empty() {
                 return Err(RebalanceError::HasLocalData);
             }
             let phase = status.map_or(TaskPhase::Pending, |status| status.phase);
             let is_current = || state.specs.get(&task.revision).is_some_and(|old| !spec.needs_replacement(old));
+            let is_running = |node| {
+                phase == TaskPhase::Running && input.nodes.get(&node).is_some_and(|n| n.liveness <= Liveness::Suspect)
+            };
             match task.node {
-                Some(node) if task.desired.is_live() && phase == TaskPhase::Running && is_current() => {
+                Some(node) if task.desired.is_live() && is_running(node) && is_current() => {
                     tasks.entry(node).or_default().push(*task);
                 }
                 _ if task.desired.is_live() => is_converged = false,

@@ -475,7 +475,8 @@ impl ServiceReconciler<'_> {
         // holds it.
         let ports_conflict = matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some();
         let order = self.update_config(spec).order.unwrap_or(Order::StopFirst);
-        if ports_conflict || order == Order::StartFirst && spec.binds_volumes() { Order::StopFirst } else { order }
+        let needs_volumes = || self.are_needed(&spec.volume_claims(spec, self.service.id, slot));
+        if ports_conflict || order == Order::StartFirst && needs_volumes() { Order::StopFirst } else { order }
     }
 
     /// Returns whether a serving task that is drained or rebalanced is replaced start-first, although

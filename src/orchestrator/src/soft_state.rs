@@ -29,7 +29,9 @@ const RESCHEDULE_PERIOD: Duration = Duration::from_secs(1);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of checks for automatic rebalancing per rebalancing delay.
 const REBALANCE_CHECKS: u32 = 6;
-/// The longest pause between two attempts to move the same task.
+/// A node is flapping if it needs a service's tasks again within this many rebalancing delays.
+const FLAPPING_DELAYS: u32 = 20;
+/// The longest pause between two automatic rebalancings of a service.
 const MAX_REBALANCE_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// The leader's unreplicated state, kept between calls to [`reconcile`](crate::reconcile).
@@ -92,7 +94,7 @@ impl TaskTimers {
 /// An automatic rebalancing, and the pause before the next one.
 #[derive(Debug, Clone)]
 struct AutomaticRebalance {
-    tasks: BTreeSet<TaskId>,
+    moves: Moves,
     started: MonoTime,
     pause: Duration,
 }
@@ -250,12 +252,17 @@ impl SoftState {
     }
 
     /// Starts the pause before the service's next automatic rebalancing. The pause doubles if a task
-    /// is moved again, because the earlier attempt must have failed.
+    /// is moved again, because the earlier attempt must have failed. It also doubles if a node that
+    /// recently received tasks needs them again, because that node keeps failing.
     pub(super) fn record_rebalance(&mut self, service: ServiceId, moves: &Moves, delay: Duration, now: MonoTime) {
-        let tasks: BTreeSet<TaskId> = moves.keys().copied().collect();
-        let failed = self.rebalanced.get(&service).filter(|last| !last.tasks.is_disjoint(&tasks));
+        let targets: BTreeSet<&NodeId> = moves.values().collect();
+        let has_failed = |last: &&AutomaticRebalance| {
+            let is_recent = now.since(last.started) < last.pause + delay * FLAPPING_DELAYS;
+            last.moves.iter().any(|(task, node)| moves.contains_key(task) || is_recent && targets.contains(node))
+        };
+        let failed = self.rebalanced.get(&service).filter(has_failed);
         let pause = failed.map_or(delay, |last| (last.pause * 2).min(MAX_REBALANCE_PAUSE));
-        self.rebalanced.insert(service, AutomaticRebalance { tasks, started: now, pause });
+        self.rebalanced.insert(service, AutomaticRebalance { moves: moves.clone(), started: now, pause });
     }
 
     pub(super) fn may_rebalance(&self, service: ServiceId, now: MonoTime) -> bool {

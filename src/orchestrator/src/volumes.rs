@@ -85,9 +85,13 @@ impl ServiceReconciler<'_> {
         spec.volume_claims(self.specs.get(&self.target_revision()).unwrap_or(spec), task.service, task.slot)
     }
 
-    /// Returns true if the task writes to a claimed volume, or reads one that is bound.
     pub(super) fn needs_volumes(&self, task: &Task) -> bool {
-        self.claims(task).iter().any(|claim| claim.is_writable || self.volumes.get(claim).is_some())
+        self.are_needed(&self.claims(task))
+    }
+
+    /// Returns true if a task with these claims writes to a volume, or reads one that is bound.
+    pub(super) fn are_needed(&self, claims: &[VolumeClaim]) -> bool {
+        claims.iter().any(|claim| claim.is_writable || self.volumes.get(claim).is_some())
     }
 
     /// Returns the binding that determines the task's node, if there is one. The error explains why

@@ -42,6 +42,7 @@ use named_resources::NamedResources;
 use peer_model::engine::*;
 use peer_model::generic_resources;
 use peer_model::ids::TaskId;
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::EngineState;
 use peer_model::object::{ResolvedFile, ResolvedNetwork};
 use peer_model::spec::ServiceSpec;
@@ -81,6 +82,8 @@ pub struct Assignment {
     pub files: Vec<ResolvedFile>,
     /// The networks to attach the container to.
     pub networks: Vec<ResolvedNetwork>,
+    /// The names of the node-local volumes that belong to the task's slot alone.
+    pub volumes: Vec<String>,
     /// If set, no container is started, and the task's status shows this reason. A container that
     /// is already running continues.
     pub start_blocked: Option<String>,
@@ -173,8 +176,7 @@ struct TaskContext<'a> {
     /// Whether the engine is reachable and its containers have been listed.
     engine_ready: bool,
     listing_count: u64,
-    /// Whether the task that this one replaces is still being stopped on this node. The leader may
-    /// already consider it ended.
+    /// See [`Worker::has_running_predecessor`].
     predecessor_stopping: bool,
     /// This task's containers, by attempt number.
     containers: &'a BTreeMap<u32, ObservedContainer>,
@@ -468,13 +470,31 @@ impl Worker {
         self.list_not_before = now.mono + MIN_LIST_INTERVAL;
     }
 
+    /// Returns whether a container that must end before `task` starts may still be running. It belongs
+    /// to the replaced task, or to an earlier user of the task's volumes. The leader may already
+    /// consider it ended, because a failed task restarts by itself.
+    fn has_running_predecessor(&self, task: TaskId) -> bool {
+        let Some(machine) = self.tasks.get(&task) else { return false };
+        let containers = |old: &TaskMachine| self.containers.get(&old.id).unwrap_or(&NO_CONTAINERS);
+        let replaced = machine.replaces().and_then(|old| self.tasks.get(&old));
+        let Some(new) = machine.assignment.as_ref() else { return false };
+        let is_earlier_user = |other: &TaskMachine| {
+            let Some(old) = other.assignment.as_ref().filter(|_| other.id != task) else { return false };
+            // Two services may share a volume on purpose, for example for backups.
+            (old.task.service == new.task.service || other.should_stop())
+                && old.volumes.iter().any(|name| new.volumes.contains(name))
+                && other.may_be_running_in(containers(other))
+        };
+        let has_volumes = !new.volumes.is_empty() && !is_injected(Bug::SharesVolumeWithStoppingTask);
+        replaced.is_some_and(|old| old.is_being_stopped(containers(old)))
+            || has_volumes && self.tasks.values().any(is_earlier_user)
+    }
+
     /// Applies `input` to a task's state machine, advances it, and drops it once it is fully
     /// removed.
     fn advance(&mut self, task: TaskId, now: Now, input: impl FnOnce(&mut TaskMachine, &mut TaskContext<'_>)) {
         self.invalidate_caches();
-        let predecessor = self.tasks.get(&task).and_then(TaskMachine::replaces).and_then(|old| self.tasks.get(&old));
-        let predecessor_stopping =
-            predecessor.is_some_and(|old| old.is_being_stopped(self.containers.get(&old.id).unwrap_or(&NO_CONTAINERS)));
+        let predecessor_stopping = self.has_running_predecessor(task);
         let Some(machine) = self.tasks.get_mut(&task) else { return };
         let mut ctx = TaskContext {
             now,

@@ -128,8 +128,7 @@ impl TaskMachine {
         is_ending && self.may_be_running_in(containers)
     }
 
-    /// Returns whether the start must wait because the replaced task is still being stopped on this
-    /// node.
+    /// Returns whether the start must wait because a predecessor's container may still be running.
     ///
     /// A failure is reported before the container is stopped, so the old container may still hold
     /// its port, volume or GPU. The wait has a timeout, like the leader's (`has_stopped` in

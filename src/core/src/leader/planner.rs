@@ -1,7 +1,7 @@
 //! Planning: runs the orchestrator and the address allocator, and turns their changes into writes.
 
 use super::garbage;
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster::references::Resolver;
 use crate::io::Notice;
 use crate::outbox::Outbox;
@@ -186,7 +186,13 @@ impl Planner {
                 Change::PutVolume(binding) => {
                     proposals.push((Key::Volume(binding.name.clone()), Some(Value::Volume(binding))))
                 }
-                Change::PutRebalance(rebalance) => proposals.push(rebalance_write(rebalance)),
+                Change::PutRebalance(rebalance) => {
+                    let (service, moves) = (rebalance.service, rebalance.moves.len());
+                    if moves > 0 && cluster.store.moves(service).is_none_or(Moves::is_empty) {
+                        outbox.notice(Notice::RebalanceStarted { service, moves });
+                    }
+                    proposals.push(rebalance_write(rebalance));
+                }
             }
         }
         garbage::collect(&cluster.store, &mut changes, &mut deletions, now);

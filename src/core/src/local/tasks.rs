@@ -11,7 +11,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::spec::PublishMode;
-use peer_model::task::{Task, TaskStatus};
+use peer_model::task::TaskStatus;
 use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
 use peer_worker::{Assignment, Worker};
@@ -67,11 +67,11 @@ impl LocalTasks {
 
     /// Returns why the task must not start a container now. The leader stops a task that may not use
     /// its volume, but that decision can arrive after a copy of the volume has begun.
-    fn start_blocker(&self, task: &Task, store: &Store, specs: &SpecCache) -> Option<String> {
+    fn start_blocker(&self, volumes: &[String], store: &Store) -> Option<String> {
         if self.sync_deadline.is_some() {
             return Some("waiting for current records from another node".to_owned());
         }
-        specs.claims(task, store).iter().filter_map(|claim| store.volume(&claim.name)).find_map(|binding| {
+        volumes.iter().filter_map(|name| store.volume(name)).find_map(|binding| {
             let is_elsewhere = binding.node != self.me && !is_injected(Bug::IgnoresVolumeBinding);
             match binding.hold {
                 Some(hold) => Some(format!("volume {} is being {}", binding.name, hold.purpose.participle())),
@@ -124,9 +124,20 @@ impl LocalTasks {
         // Withhold the spec until all referenced records have arrived, so that the task waits.
         let spec = spec.filter(|_| references != Some(None));
         let (files, networks) = references.flatten().unwrap_or_default();
-        let start_blocked = self.start_blocker(&task, store, specs);
-        let assignment =
-            Assignment { task, service_name, spec, auth, ingress, files, networks, start_blocked, stored_status };
+        let volumes: Vec<String> = specs.claims(&task, store).into_iter().map(|claim| claim.name).collect();
+        let start_blocked = self.start_blocker(&volumes, store);
+        let assignment = Assignment {
+            task,
+            service_name,
+            spec,
+            auth,
+            ingress,
+            files,
+            networks,
+            volumes,
+            start_blocked,
+            stored_status,
+        };
         self.worker.assign(assignment, now);
     }
 

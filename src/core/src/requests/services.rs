@@ -14,6 +14,7 @@ use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::RolloutState;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{self, PublishedPort, ServiceSpec};
+use peer_model::task::Slot;
 use peer_model::time::{Now, WallTime};
 use peer_store::Store;
 use std::collections::BTreeSet;
@@ -93,6 +94,7 @@ impl<'a> ServiceValidator<'a> {
         {
             return Err(RequestError::invalid_field("Mode", "service mode change is not allowed"));
         }
+        let unbound = self.spec(id, effective).and_then(|current| self.warn_of_ignored_binding(id, &current, &spec));
         self.check_references(&spec, new_object)?;
         service.ports = self.assign_ports(id, &spec, &service.ports)?;
         service.updated = now.wall;
@@ -104,6 +106,7 @@ impl<'a> ServiceValidator<'a> {
             let known: BTreeSet<String> = known.into_iter().map(|warning| warning.message).collect();
             warnings.retain(|warning| !known.contains(&warning.message));
         }
+        warnings.extend(unbound);
         let auth = auth.or_else(|| old.and_then(|r| r.registry_auth.clone()));
         let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
         let paused_or_rolled_back = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
@@ -134,6 +137,19 @@ impl<'a> ServiceValidator<'a> {
         service.rolled_back = false;
         let record = Revision { service: id, id: revision, spec_json, registry_auth: auth, created: now.wall };
         Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings))
+    }
+
+    /// Returns a warning if the number of replicas in `new` makes the tasks ignore a binding.
+    fn warn_of_ignored_binding(&self, id: ServiceId, old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
+        let claims = |current| new.volume_claims(current, id, Slot::Replica(1));
+        let kept = claims(new);
+        let mut dropped = claims(old).into_iter().filter(|claim| !kept.contains(claim));
+        let binding = dropped.find_map(|claim| self.store.volume(&claim.name)).filter(|_| new.mode != old.mode)?;
+        let (name, node) = (&binding.name, self.store.hostname(binding.node));
+        let reason = format!(
+            "volume {name} is on {node}, but several replicas are not bound to it, so a task on another node uses other data: to give each replica its own bound volume, add {{{{.Task.Slot}}}} to the volume's name"
+        );
+        Some(Warning::for_field(WarningCode::General, "Mode", &reason))
     }
 
     /// Validates a return to the revision `to`, or to the previous revision.

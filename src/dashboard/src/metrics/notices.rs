@@ -35,7 +35,10 @@ impl NoticeCounters {
             Notice::RolloutState { state: "completed", .. } => &self.rollouts_completed,
             Notice::RolloutState { state: "paused" | "rollback_paused", .. } => &self.rollouts_paused,
             Notice::RolloutState { state: "rollback_started", .. } => &self.rollbacks,
-            Notice::TaskStatus { .. } | Notice::RolloutState { .. } | Notice::Removed => return,
+            Notice::TaskStatus { .. }
+            | Notice::RolloutState { .. }
+            | Notice::RebalanceStarted { .. }
+            | Notice::Removed => return,
             Notice::Warning(_) | Notice::WriteConflict { .. } => &self.warnings,
         };
         counter.inc();

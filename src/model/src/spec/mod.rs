@@ -522,14 +522,19 @@ impl ServiceSpec {
     pub fn tolerates_extra_replica(&self) -> bool {
         let container = &self.task.container;
         let is_writable_storage = |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
-        let uses_task_template = |text: &String| text.contains("{{") && text.contains(".Task");
         matches!(self.mode, Mode::Replicated(2..))
             && self.update.order.or(self.rollback.order).is_none()
             && container.stop_after_disconnect.is_none()
             && self.task.restart.condition == RestartCondition::Any
             && self.task.restart.max_attempts == 0
             && !container.mounts.iter().any(is_writable_storage)
-            && !container.env.iter().chain(&container.hostname).any(uses_task_template)
+            && !self.has_task_identity()
+    }
+
+    /// Returns true if the environment or the hostname has a `.Task` template.
+    fn has_task_identity(&self) -> bool {
+        let container = &self.task.container;
+        container.env.iter().chain(&container.hostname).any(|text| text.contains("{{") && text.contains(".Task"))
     }
 
     /// Returns the mesh options of `port`, whether or not its number has been assigned.

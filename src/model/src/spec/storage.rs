@@ -33,6 +33,8 @@ pub struct VolumeClaim {
 enum Storage {
     /// The content need not outlive the container.
     Disposable,
+    /// An anonymous volume, which is deleted with its container.
+    Anonymous,
     Local,
     Shared,
 }
@@ -43,19 +45,21 @@ impl Mount {
     }
 
     fn storage(&self, service: &ServiceSpec) -> Storage {
-        let Some(source) = &self.source else { return Storage::Disposable };
         if self.kind == MountKind::Bind {
-            return if source.ends_with(".sock") { Storage::Disposable } else { Storage::Local };
+            let is_socket = self.source.as_ref().is_none_or(|source| source.ends_with(".sock"));
+            return if is_socket { Storage::Disposable } else { Storage::Local };
         }
         let file_system = self.volume_option("/DriverConfig/Options/type").unwrap_or_default();
         let is_disposable = self.volume_option(&format!("/Labels/{DISPOSABLE_LABEL}")) == Some("true")
             || service.flag_label(DISPOSABLE_LABEL) == Some(true)
-            || file_system == "tmpfs";
+            || file_system == "tmpfs"
+            || self.kind == MountKind::Tmpfs;
         let is_shared = self.volume_option("/DriverConfig/Name").is_some_and(|name| !["", "local"].contains(&name))
             || SHARED_FILE_SYSTEMS.contains(&file_system)
             || self.volume_option("/DriverConfig/Options/o").is_some_and(|options| options.contains("addr="));
         match (is_disposable, is_shared) {
             (true, _) => Storage::Disposable,
+            _ if self.source.is_none() => Storage::Anonymous,
             (false, true) => Storage::Shared,
             (false, false) => Storage::Local,
         }
@@ -130,12 +134,13 @@ impl ServiceSpec {
 
     /// Returns true if the cluster may start an extra replica, or move one, without being asked.
     ///
-    /// By default, this requires at least two replicas and no writable mount with lasting data.
-    /// [`STATELESS_LABEL`] overrides these two conditions. It does not apply to a service that is
+    /// By default, this requires at least two replicas, no writable mount with data, and no per-task
+    /// identity. [`STATELESS_LABEL`] overrides these conditions. It does not apply to a service that is
     /// at-most-once or has bound volumes.
     pub fn is_stateless(&self) -> bool {
         let Mode::Replicated(replicas @ 1..) = self.mode else { return false };
-        let by_default = || replicas >= 2 && !self.writes_to(Storage::Local) && !self.writes_to(Storage::Shared);
+        let has_data = [Storage::Anonymous, Storage::Local, Storage::Shared].into_iter().any(|s| self.writes_to(s));
+        let by_default = || replicas >= 2 && !has_data && !self.has_task_identity();
         self.flag_label(STATELESS_LABEL).unwrap_or_else(by_default)
             && self.task.container.stop_after_disconnect.is_none()
             && self.volume_claims(self, ServiceId::from_u128(0), Slot::Replica(1)).is_empty()
@@ -233,6 +238,8 @@ mod tests {
             (1, bind("/srv"), json!({STATELESS_LABEL: "true"}), true),
             (2, driver(json!({"type": "nfs"})), json!({}), false),
             (2, volume("cache", json!({})), json!({DISPOSABLE_LABEL: "true"}), true),
+            (2, volume("", json!({})), json!({}), false),
+            (2, json!({"Type": "tmpfs", "Target": "/d"}), json!({}), true),
             (1, volume("data", json!({})), json!({STATELESS_LABEL: "true"}), false),
         ];
         for (replicas, mount, labels, expected) in cases {

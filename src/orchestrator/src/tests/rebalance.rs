@@ -87,3 +87,24 @@ fn flapping_node_receives_no_tasks() {
     }
     assert_eq!(harness.tasks.len(), 2);
 }
+
+#[test]
+fn slowly_flapping_node_receives_tasks_ever_more_rarely() {
+    let mut harness = concentrated(2, 1, plain(2));
+    let mut rebalancings = 0;
+    for _ in 0..8 {
+        harness.run_for(REBALANCE_DELAY * 4 / 3);
+        rebalancings += usize::from(harness.distribution() == [1, 1]);
+        harness.node(id(2)).liveness = Liveness::Down;
+        harness.run_for(peer_model::limits::RESTART_GRACE * 2);
+        harness.node(id(2)).liveness = Liveness::Alive;
+    }
+    assert!((2..=4).contains(&rebalancings), "{rebalancings}");
+}
+
+#[test]
+fn service_with_task_on_down_node_is_not_reported_as_balanced() {
+    let mut harness = concentrated(2, 2, plain(2));
+    harness.node(id(2)).liveness = Liveness::Down;
+    assert_eq!(planned_moves(&harness), Err(RebalanceError::NotConverged));
+}

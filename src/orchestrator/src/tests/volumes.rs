@@ -141,3 +141,21 @@ fn job_runs_on_node_of_its_volume() {
         assert_eq!(harness.serving()[0].node, Some(node));
     }
 }
+
+/// Regression: the leader created and cancelled successors without end.
+#[test]
+fn start_first_update_of_reader_of_bound_volume_completes() {
+    let reader = |tag| {
+        let mut container = with_volume("data", tag);
+        container["Mounts"][0]["ReadOnly"] = true.into();
+        let mut spec = spec_with(1, container, json!({}));
+        spec.update.order = Some(peer_model::spec::Order::StartFirst);
+        spec
+    };
+    let (mut harness, _) = database();
+    for tag in ["2", "3"] {
+        let revision = harness.deploy_spec(reader(tag));
+        harness.run_until("the update", |h| h.serving_count(revision) == 1);
+    }
+    assert_eq!(harness.tasks.len(), 3);
+}

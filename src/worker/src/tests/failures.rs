@@ -395,6 +395,22 @@ fn successor_starts_after_failed_predecessor_stops() {
 }
 
 #[test]
+fn task_waits_for_stopping_task_of_other_service_on_its_volume() {
+    let mut harness = Harness::running(spec());
+    let with_volume = |assignment| Assignment { volumes: vec!["data".to_owned()], ..assignment };
+    harness.engine.behaviour.stop = Err(OpError::Unreachable("busy".into()));
+    harness.assign(with_volume(assignment(1, DesiredState::Remove, spec())));
+    let mut next = with_volume(assignment(2, DesiredState::Running, spec()));
+    next.task.service = peer_model::ids::ServiceId::from_u128(99);
+    harness.assign(next);
+    harness.run(secs(5));
+    assert!(harness.engine.is_running(&harness.container_name(1, 0)) && harness.phase(2) == Ready);
+    harness.engine.behaviour.stop = Ok(());
+    harness.run(secs(60));
+    assert_eq!(harness.phase(2), Running);
+}
+
+#[test]
 fn successor_starts_after_timeout_when_predecessor_cannot_stop() {
     let mut harness = Harness::running(spec());
     harness.engine.behaviour.stop = Err(OpError::Refused("permission denied".into()));

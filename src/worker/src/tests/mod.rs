@@ -85,6 +85,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         auth: None,
         files: Vec::new(),
         networks: Vec::new(),
+        volumes: Vec::new(),
         start_blocked: None,
         stored_status: None,
     }
