@@ -107,6 +107,12 @@ async fn move_copies_all_volumes_of_task_and_overwrites_only_on_request() {
     cli.run(0, "service update -d --constraint-add node.hostname!=node1 db").await;
     cli.try_run(0, "volume move data node1").await.expect_error("node1 cannot run the tasks of volume data");
     cli.try_run(0, "volume move data node9").await.expect_error("no such node: node9");
+    cli.try_run(0, "volume move other node9").await.expect_error("no such volume: other");
+    for args in ["volume move --replace data", "volume release", "volume export", "volume import data - --node"] {
+        cli.command(0, args).arg("").run().await.expect_error("a value is required");
+    }
+    cli.try_run(0, "volume release data").await.expect_error("is on node2, which is available");
+    cli.run(0, "volume release --force data").await;
     cli.try_run(0, "volume inspect other").await.expect_error("no such volume: other");
     cli.demo.shutdown().await;
 }
@@ -181,10 +187,23 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     cli.try_run(0, "volume import data one.tar").await.expect_error("add --replace");
     std::fs::write(path("cut.tar"), &archive(2)[..(3 << 20) + 512]).unwrap();
     cli.try_run(0, "volume import --replace data cut.tar").await.expect_error("the tar archive is incomplete");
-    std::fs::write(path("other"), vec![7; 3 << 20]).unwrap();
-    cli.try_run(0, "volume import --replace data other").await.expect_error("not an uncompressed tar archive");
+    std::fs::write(path("image"), [vec![0; 3 << 20], vec![7]].concat()).unwrap();
+    cli.try_run(0, "volume import --replace data image").await.expect_error("other data follows the end marker");
     cli.try_run(0, "volume import ../data one.tar").await.expect_error("volume name");
     wait_for_db(&cli, 0, "node3").await;
+
+    // A file with a wrong start does not stop the task.
+    let task = cli.wait_for_running("db", 1).await[0].task.id;
+    for (start, expected) in [
+        ([7].as_slice(), "not an uncompressed tar archive"),
+        (&[0; 1024], "other data follows the end marker"),
+        (&[0x1f, 0x8b], "decompress it first: gzip -dc FILE | peer volume import --replace --node node3 data -"),
+    ] {
+        std::fs::write(path("other"), [start, &vec![7; 3 << 20]].concat()).unwrap();
+        cli.try_run(0, "volume import --replace data other").await.expect_error(expected);
+    }
+    cli.try_run(0, "volume import --replace data .").await.expect_error("is a directory");
+    assert_eq!(cli.wait_for_running("db", 1).await[0].task.id, task);
     assert!(has_archive(&cli, 2, "data", 1));
     engine(&cli, 2).set_volume("data", &archive(2)[..2 << 20]);
     cli.try_run(0, "volume export -o out.tar data").await.expect_error("the archive of data is incomplete");
@@ -195,6 +214,58 @@ async fn imported_volume_attracts_task_and_exports_same_archive() {
     cli.command(2, "volume import --replace data -").stdin(stdin).run().await.expect_success();
     wait_for_db(&cli, 0, "node3").await;
     assert!(has_archive(&cli, 2, "data", 2) && engine(&cli, 2).volume("peer-import.data").is_none());
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn task_does_not_start_without_volume_after_killed_import() {
+    let mut cli = start_with_db(3, &["data"]).await;
+    wait_for_three_voters(&cli).await;
+    std::fs::write(cli.dir.path().join("two.tar"), archive(2)).unwrap();
+    std::fs::write(cli.dir.path().join("cut.tar"), &archive(2)[..1 << 20]).unwrap();
+    cli.demo.engine.set_volume_reads_paused(true);
+    let importing = cli.command(0, "volume import --replace data two.tar").stderr(Stdio::piped()).spawn().unwrap();
+    wait_until("the old volume is removed", async || {
+        engine(&cli, 1).volume("data").is_none_or(|data| data.len() < 1 << 20)
+    })
+    .await;
+    cli.demo.kill(1).await;
+    // This is the state after a crash between removing the old volume and creating the new one.
+    engine(&cli, 1).delete_volume("data");
+    cli.demo.engine.set_volume_reads_paused(false);
+    cli.demo.restart(1).await.unwrap();
+    assert!(!importing.wait_with_output().await.unwrap().status.success());
+    cli.wait_for_output(0, "service ps --no-trunc db", |text| text.contains("data on node2 is being replaced")).await;
+
+    cli.try_run(0, "volume import --replace data cut.tar").await.expect_error("the tar archive is incomplete");
+    cli.try_run(0, "volume move data node3").await.expect_error("is an incomplete copy");
+    assert_eq!(engine(&cli, 1).volume("data"), None);
+    cli.run(0, "volume import --replace data two.tar").await;
+    wait_for_db(&cli, 0, "node2").await;
+    assert!(has_archive(&cli, 1, "data", 2) && engine(&cli, 1).volume("peer-replace.data").is_none());
+    cli.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_copy_is_used_only_on_request_after_volume_node_is_lost() {
+    let mut cli = start_with_db(3, &["data", "wal"]).await;
+    wait_for_three_voters(&cli).await;
+    engine(&cli, 2).set_volume("data", &archive(2));
+    cli.try_run(0, "volume move data node3").await.expect_error("`peer volume move --no-copy data node3`");
+    cli.demo.kill(1).await;
+    cli.wait_for_output(0, "status --format json", |text| text.contains("on node2, which is unavailable: data, wal"))
+        .await;
+    cli.try_run(0, "volume release data").await.expect_error("volume data also exists on node3");
+    cli.try_run(0, "volume move --no-copy data node3").await.expect_error("node3 has no complete copy of volume wal");
+
+    let removal = cli.try_run(0, "node rm --force node2").await;
+    assert!(removal.success() && removal.stderr.contains("volume wal is on node2, which was removed"), "{removal:?}");
+    cli.try_run(0, "volume move data node1").await.expect_error("which was removed from the cluster");
+    engine(&cli, 2).set_volume("wal", &archive(3));
+    cli.run(0, "volume move --no-copy data node3").await;
+    wait_for_db(&cli, 0, "node3").await;
+    assert!(has_archive(&cli, 2, "data", 2) && has_archive(&cli, 2, "wal", 3));
+    assert!(!cli.run(0, "status --format json").await.contains("waiting for volumes"));
     cli.demo.shutdown().await;
 }
 
@@ -211,6 +282,7 @@ async fn backup_can_be_restored_elsewhere_while_volume_node_is_down() {
     let metrics = http::get("/metrics").send(addr).await.body;
     assert!(metrics.contains("peer_volume_unavailable{volume=\"data\",node=\"node2\"} 1\n"), "{metrics}");
     cli.try_run(0, "volume move data node3").await.expect_error("node2");
+    cli.try_run(0, "volume import --replace data backup.tar").await.expect_error("with --node NODE");
     cli.run(0, "volume import --replace --node node3 data backup.tar").await;
     wait_for_db(&cli, 0, "node3").await;
     assert!(has_archive(&cli, 2, "data", 1));
@@ -223,6 +295,7 @@ async fn drain_names_bound_volume_and_release_starts_task_empty() {
     let drain = cli.try_run(0, "node update --availability drain node2").await;
     assert!(drain.success() && drain.stderr.contains("volume data is bound to node2, so db cannot run"), "{drain:?}");
     cli.wait_for_output(0, "service ps --no-trunc db", |text| text.contains("peer volume move data")).await;
+    assert!(cli.try_run(0, "status").await.stderr.contains("on node2, which is drained: data; move them"));
     // The export stops the task, which must then resume on the drained node.
     cli.run(0, "volume export -o data.tar data").await;
     wait_for_db(&cli, 0, "node2").await;
@@ -230,6 +303,11 @@ async fn drain_names_bound_volume_and_release_starts_task_empty() {
     assert_eq!(cli.run(0, "volume release data").await, "data\n");
     wait_for_db(&cli, 0, "node1").await;
     assert!(has_archive(&cli, 1, "data", 1) && !has_archive(&cli, 0, "data", 1));
+
+    cli.run(0, "node update --availability active node2").await;
+    cli.run(0, "volume move --no-copy data node2").await;
+    wait_for_db(&cli, 0, "node2").await;
+    assert!(has_archive(&cli, 1, "data", 1));
     cli.demo.shutdown().await;
 }
 
@@ -242,7 +320,11 @@ async fn drain_with_move_volumes_moves_data_to_suitable_node() {
     cli.run(0, "node update --availability pause node1").await;
     engine(&cli, 2).set_volume("wal", &archive(2));
     let drain = "node update --availability drain --move-volumes node2";
-    cli.try_run(0, drain).await.expect_error("node2 was not drained");
+    let error = cli.try_run(0, drain).await.expect_failure();
+    assert!(
+        error.contains("node2 was not drained") && error.contains("`peer volume move --replace wal node3`"),
+        "{error}"
+    );
     assert!(!cli.run(0, "node ls").await.contains("Drain") && has_archive(&cli, 2, "wal", 2));
 
     cli.run(0, "node update --availability active node1").await;

@@ -155,7 +155,7 @@ async fn route(api: &Arc<Api>, method: &str, segments: &[&str], call: &ParsedReq
         }
         ("GET", ["peer", "volumes"]) => volume::list(api, call).await,
         ("GET", ["peer", "volumes", name]) => volume::inspect(api, name).await,
-        ("POST", ["peer", "volumes", name, "release"]) => volume::release(api, name).await,
+        ("POST", ["peer", "volumes", name, "release"]) => volume::release(api, name, call).await,
         ("POST", ["peer", "volumes", name, "move"]) => volume::move_to_node(api, name, call).await,
         ("POST", ["peer", "volumes", name, "export"]) => volume::export(api, name, call).await,
         ("GET", ["peer", "certs"]) => cert::list(api).await,

@@ -31,6 +31,11 @@ pub fn shorten(error: &str, max_chars: usize) -> String {
     }
 }
 
+/// Splits an error that names `peer volume` commands into its cause and that advice.
+pub fn split_volume_advice(error: &str) -> Option<(&str, &str)> {
+    error.rsplit_once(": ").filter(|(_, advice)| advice.contains("`peer volume "))
+}
+
 /// Extracts the root cause from an engine error. Image names are removed, because they can be long
 /// and the table has an image column.
 fn root_cause(error: &str) -> String {

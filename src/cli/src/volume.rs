@@ -6,6 +6,7 @@ use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
 use super::list::{self, ListArgs, Row};
 use super::units::capitalize;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use hyper::body::{Body, Bytes, Frame};
 use peer_api_types::{TransferStage, UpdateResponse, Volume, VolumeList, VolumeProgress, percent_encode};
@@ -66,7 +67,7 @@ Examples:
 #[command(after_help = INSPECT_EXAMPLES)]
 pub struct Inspect {
     /// Name of a volume
-    #[arg(value_name = "VOLUME", required = true)]
+    #[arg(value_name = "VOLUME", required = true, value_parser = NonEmptyStringValueParser::new())]
     volumes: Vec<String>,
     /// Output format: json, or a Go template (e.g. '{{.Hostname}}')
     #[arg(short, long, value_name = "FORMAT")]
@@ -76,7 +77,8 @@ pub struct Inspect {
 const MOVE_EXAMPLES: &str = "\
 Examples:
   peer volume move data node3
-  peer volume move --replace data node1   move it back, over the copy that node1 has kept";
+  peer volume move --replace data node1   move it back, over the copy that node1 has kept
+  peer volume move --no-copy data node1   use the copy that node1 already has";
 
 /// Move a volume and its task to another node
 ///
@@ -86,14 +88,17 @@ Examples:
 #[command(visible_alias = "mv", after_help = MOVE_EXAMPLES)]
 pub struct Move {
     /// Name of the volume
-    #[arg(value_name = "VOLUME")]
+    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
     volume: String,
     /// Hostname or ID of the destination
-    #[arg(value_name = "NODE")]
+    #[arg(value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     node: String,
     /// Overwrite a volume of the same name on the destination
     #[arg(long)]
     replace: bool,
+    /// Use the copy that the destination already has; the volume's current node may be down
+    #[arg(long, conflicts_with = "replace")]
+    no_copy: bool,
 }
 
 const RELEASE_EXAMPLES: &str = "\
@@ -102,14 +107,17 @@ Examples:
 
 /// Let a volume's task start on another node, without its data
 ///
-/// The task gets an empty volume, or the volume of that name that its new node already has. No data
-/// is deleted.
+/// The task gets an empty volume. No data is deleted. The command fails if the volume's node is
+/// available and not drained, or if another node has a copy on which the task could start.
 #[derive(Debug, Args)]
 #[command(after_help = RELEASE_EXAMPLES)]
 pub struct Release {
     /// Name of a volume
-    #[arg(value_name = "VOLUME", required = true)]
+    #[arg(value_name = "VOLUME", required = true, value_parser = NonEmptyStringValueParser::new())]
     volumes: Vec<String>,
+    /// Release the volume even if its node is available or another node has a copy
+    #[arg(short, long)]
+    force: bool,
 }
 
 const EXPORT_EXAMPLES: &str = "\
@@ -124,7 +132,7 @@ Examples:
 #[command(after_help = EXPORT_EXAMPLES)]
 pub struct Export {
     /// Name of the volume
-    #[arg(value_name = "VOLUME")]
+    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
     volume: String,
     /// Write to a file instead of standard output
     #[arg(short, long, value_name = "FILE")]
@@ -147,13 +155,13 @@ Examples:
 #[command(after_help = IMPORT_EXAMPLES)]
 pub struct Import {
     /// Name of the volume
-    #[arg(value_name = "VOLUME")]
+    #[arg(value_name = "VOLUME", value_parser = NonEmptyStringValueParser::new())]
     volume: String,
     /// An uncompressed tar archive, or - for standard input
     #[arg(value_name = "FILE|-")]
     file: PathBuf,
     /// Hostname or ID of the destination (default: the volume's node, or else this node)
-    #[arg(long, value_name = "NODE")]
+    #[arg(long, value_name = "NODE", value_parser = NonEmptyStringValueParser::new())]
     node: Option<String>,
     /// Replace the volume's current data
     #[arg(long)]
@@ -165,10 +173,7 @@ pub async fn run(command: VolumeCommand, client: &Client, console: &mut Console)
     match command {
         VolumeCommand::Ls(args) => ls(&args, client, console).await,
         VolumeCommand::Inspect(args) => inspect(&args, client, console).await,
-        VolumeCommand::Move(args) => {
-            move_volume(&args.volume, Some(&args.node), args.replace, client, console).await?;
-            console.line(&args.volume)
-        }
+        VolumeCommand::Move(args) => move_volume(&args, client, console).await,
         VolumeCommand::Release(args) => release(&args, client, console).await,
         VolumeCommand::Export(args) => export(&args, client, console).await,
         VolumeCommand::Import(args) => import(&args, client, console).await,
@@ -179,10 +184,12 @@ fn volume_path(volume: &str) -> String {
     format!("/peer/volumes/{}", percent_encode(volume))
 }
 
-/// Returns the path of a move or an import. Without `node`, the agent selects the destination.
-fn transfer_path(volume: &str, action: &str, node: Option<&str>, replace: bool) -> String {
-    let parameters = [("node", node.unwrap_or_default()), ("replace", if replace { "1" } else { "0" })];
-    with_query(&format!("{}/{action}", volume_path(volume)), &parameters)
+fn action_path(volume: &str, action: &str, parameters: &[(&str, &str)]) -> String {
+    with_query(&format!("{}/{action}", volume_path(volume)), parameters)
+}
+
+fn flag(is_set: bool) -> &'static str {
+    if is_set { "1" } else { "0" }
 }
 
 const HEADER: [&str; 5] = ["NAME", "NODE", "STATE", "SERVICES", "OTHER COPIES"];
@@ -230,7 +237,8 @@ async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Resu
 async fn release(args: &Release, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for volume in &args.volumes {
-        match client.post_empty::<UpdateResponse>(&format!("{}/release", volume_path(volume))).await {
+        match client.post_empty::<UpdateResponse>(&action_path(volume, "release", &[("force", flag(args.force))])).await
+        {
             Ok(response) => {
                 console.print_warnings(&response.warnings);
                 console.line(volume)?;
@@ -241,15 +249,11 @@ async fn release(args: &Release, client: &Client, console: &mut Console) -> Resu
     combine_errors(errors)
 }
 
-async fn move_volume(
-    volume: &str,
-    node: Option<&str>,
-    replace: bool,
-    client: &Client,
-    console: &mut Console,
-) -> Result<(), CliError> {
-    let response = client.post_stream(&transfer_path(volume, "move", node, replace), None, IDLE_TIMEOUT).await?;
-    follow_progress(response, console).await
+async fn move_volume(args: &Move, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let parameters = [("node", args.node.as_str()), ("replace", flag(args.replace)), ("no-copy", flag(args.no_copy))];
+    let response = client.post_stream(&action_path(&args.volume, "move", &parameters), None, IDLE_TIMEOUT).await?;
+    follow_progress(response, console).await?;
+    console.line(&args.volume)
 }
 
 /// Returns the volumes that are bound to the node with this id.
@@ -263,7 +267,7 @@ pub async fn move_all(node_id: &str, client: &Client, console: &mut Console) -> 
     let mut errors = Vec::new();
     for volume in bound_to(node_id, client).await? {
         // It may have moved together with an earlier volume. The parameter prevents a second move.
-        let path = with_query(&format!("{}/move", volume_path(&volume.name)), &[("from", node_id)]);
+        let path = action_path(&volume.name, "move", &[("from", node_id)]);
         let moving = async { follow_progress(client.post_stream(&path, None, IDLE_TIMEOUT).await?, console).await };
         errors.extend(moving.await.err());
     }
@@ -273,7 +277,13 @@ pub async fn move_all(node_id: &str, client: &Client, console: &mut Console) -> 
 async fn import(args: &Import, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let input = if args.file == Path::new("-") { duplicate(std::io::stdin()) } else { File::open(&args.file).await };
     let input = input.map_err(|error| CliError::new(format!("cannot read {}: {error}", args.file.display())))?;
-    let path = transfer_path(&args.volume, "import", args.node.as_deref(), args.replace);
+    if input.metadata().await.is_ok_and(|metadata| metadata.is_dir()) {
+        return Err(CliError::usage(format!("{} is a directory, not a tar archive", args.file.display())).hint(
+            format!("import its content with: tar -C DIRECTORY -cf - . | peer volume import {} -", args.volume),
+        ));
+    }
+    let parameters = [("node", args.node.as_deref().unwrap_or_default()), ("replace", flag(args.replace))];
+    let path = action_path(&args.volume, "import", &parameters);
     let upload = Upload { input, buffer: vec![0; UPLOAD_PART_BYTES] };
     follow_progress(client.post_stream(&path, Some(upload), IDLE_TIMEOUT).await?, console).await?;
     console.line(&args.volume)
@@ -419,7 +429,7 @@ async fn export(args: &Export, client: &Client, console: &mut Console) -> Result
 
 async fn download(args: &Export, out: &mut File, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let volume = &args.volume;
-    let path = with_query(&format!("{}/export", volume_path(volume)), &[("live", if args.live { "1" } else { "0" })]);
+    let path = action_path(volume, "export", &[("live", flag(args.live))]);
     let mut response = client.post_stream(&path, None, EXPORT_START_TIMEOUT).await?;
     let write_error = |error| CliError::new(format!("cannot write the archive: {error}"));
     let (mut status, mut bytes) = (StatusLine::new(), 0);

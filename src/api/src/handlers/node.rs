@@ -4,8 +4,9 @@ use crate::backend::SnapshotScope;
 use crate::filters::Filters;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
+use crate::volumes::VolumeError;
 use crate::{Api, lookup, render};
-use peer_api_types::{NodeRole, NodeSpec};
+use peer_api_types::{NodeRole, NodeSpec, Warning, WarningCode};
 use peer_core::io::Request as CoreRequest;
 use peer_model::node::Availability;
 use std::collections::BTreeMap;
@@ -77,7 +78,13 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
 /// Handles `DELETE /nodes/ID`.
 pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let force = call.query.flag("force");
-    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::VOLUMES).await?;
     let id = lookup::node(&snapshot, node)?.id;
-    response::updated(api.backend.request(CoreRequest::RemoveNode { id, force }).await?)
+    let mut receipt = api.backend.request(CoreRequest::RemoveNode { id, force }).await?;
+    let bound = snapshot.volumes.iter().filter(|view| view.binding.node == id);
+    receipt.warnings.extend(bound.map(|view| {
+        let error = VolumeError::SourceRemoved { volume: view.binding.name.clone(), host: view.hostname.clone() };
+        Warning::new(WarningCode::General, error.to_string())
+    }));
+    response::updated(receipt)
 }

@@ -8,6 +8,7 @@ use crate::volumes::{Endpoint, VolumeError, mounted_names};
 use crate::{Api, Snapshot, lookup};
 use axum::body::Body;
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use futures_util::{StreamExt, stream};
@@ -16,6 +17,7 @@ use peer_core::io::{Request as CoreRequest, RequestError, ResourceKind, VolumeCh
 use peer_core::view::{NodeView, VolumeView};
 use peer_engine::volumes::CopyState;
 use peer_model::ids::NodeId;
+use peer_model::node::Availability;
 use peer_model::volume::is_valid_volume_name;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -121,10 +123,37 @@ fn node_parameter(snapshot: &Snapshot, query: &Query, key: &str) -> Result<Optio
     query.text(key).map(|reference| Ok(lookup::node(snapshot, reference)?.id)).transpose()
 }
 
+/// Returns the binding of a volume. The error distinguishes an unbound volume from an unknown one.
+async fn binding<'a>(api: &Api, snapshot: &'a Snapshot, name: &str) -> Result<&'a VolumeView, ApiError> {
+    if let Some(view) = snapshot.volume(name) {
+        return Ok(view);
+    }
+    if collect(api, snapshot).await.volumes.iter().any(|volume| volume.name == name) {
+        return Err(VolumeError::NotBound(name.to_owned()).into());
+    }
+    Err(RequestError::not_found(ResourceKind::Volume, name).into())
+}
+
+/// Checks that a release neither disturbs a working task nor lets it start on an old copy.
+async fn check_release(api: &Api, snapshot: &Snapshot, view: &VolumeView) -> Result<(), VolumeError> {
+    let (volume, node) = (view.binding.name.clone(), view.binding.node);
+    if view.is_available && snapshot.node(node).is_some_and(|node| node.spec.availability != Availability::Drain) {
+        return Err(VolumeError::ReleaseOfAvailable { volume, host: view.hostname.clone() });
+    }
+    let listed = collect(api, snapshot).await.volumes.into_iter().filter(|listed| listed.name == volume);
+    let others =
+        listed.flat_map(|listed| listed.copies).filter(|copy| !copy.incomplete && copy.node_id != node.to_string());
+    let hosts: Vec<String> = others.map(|copy| copy.hostname).collect();
+    if hosts.is_empty() { Ok(()) } else { Err(VolumeError::ReleaseWithCopies { volume, hosts: hosts.join(", ") }) }
+}
+
 /// Handles `POST /peer/volumes/NAME/release`.
-pub async fn release(api: &Api, name: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::VOLUMES).await?;
-    let view = snapshot.volume(name).ok_or_else(|| VolumeError::NotBound(name.to_owned()))?;
+pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let view = binding(api, &snapshot, name).await?;
+    if !call.query.flag("force") {
+        check_release(api, &snapshot, view).await?;
+    }
     let request =
         CoreRequest::UpdateVolume { name: name.to_owned(), version: Some(view.index), change: VolumeChange::Release };
     response::updated(api.backend.request(request).await?)
@@ -140,14 +169,25 @@ pub async fn move_to_node(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> A
         let (volume, hostname) = (name.to_owned(), snapshot.hostname(node));
         return response::ok(&VolumeProgress { stage: TransferStage::Done, volume, hostname, ..Default::default() });
     }
-    let node = node_parameter(&snapshot, &call.query, "node")?;
-    let transfer = Transfer::plan_move(api, &snapshot, name, node, call.query.flag("replace")).await?;
+    let (replace, no_copy) = (call.query.flag("replace"), call.query.flag("no-copy"));
+    // `no-copy` accepts an unbound volume, so that a release can be undone.
+    if !no_copy {
+        binding(api, &snapshot, name).await?;
+    }
+    let invalid = |message: &str| Err(ApiError::new(StatusCode::BAD_REQUEST, message.to_owned()));
+    let transfer = match node_parameter(&snapshot, &call.query, "node")? {
+        _ if replace && no_copy => return invalid("replace and no-copy cannot be combined"),
+        None if replace || no_copy => return invalid("replace and no-copy require the parameter node"),
+        Some(node) if no_copy => Transfer::plan_rebind(api, &snapshot, name, node).await?,
+        node => Transfer::plan_move(api, &snapshot, name, node, replace).await?,
+    };
     stream_progress(transfer.start(api.clone(), None))
 }
 
 /// Handles `POST /peer/volumes/NAME/import`. The body is a tar archive of any size.
 pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
+    let mut upload = body.into_data_stream();
     let planning = async {
         if !is_valid_volume_name(name) {
             return Err(ApiError::from(RequestError::InvalidVolumeName));
@@ -155,12 +195,14 @@ pub async fn import(api: &Arc<Api>, name: &str, request: Request) -> ApiResult {
         let query = Query::from_uri(&parts.uri)?;
         let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
         let node = node_parameter(&snapshot, &query, "node")?;
-        Ok(Transfer::plan_import(api, &snapshot, name, node, query.flag("replace")).await?)
+        let transfer = Transfer::plan_import(api, &snapshot, name, node, query.flag("replace")).await?;
+        transfer.check_upload(&mut upload).await?;
+        Ok(transfer)
     };
     match planning.await {
-        Ok(transfer) => stream_progress(transfer.start(api.clone(), Some(body.into_data_stream()))),
+        Ok(transfer) => stream_progress(transfer.start(api.clone(), Some(upload))),
         Err(error) => {
-            tokio::spawn(transfer::discard_upload(body.into_data_stream()));
+            tokio::spawn(transfer::discard_upload(upload));
             Err(error)
         }
     }
@@ -176,7 +218,8 @@ fn stream_progress(mut reports: mpsc::Receiver<VolumeProgress>) -> ApiResult {
 /// Handles `POST /peer/volumes/NAME/export`. After a failure, the response ends with an error of
 /// the connection, so that a client cannot mistake it for a complete archive.
 pub async fn export(api: &Arc<Api>, name: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::VOLUMES).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    binding(api, &snapshot, name).await?;
     let mut items = transfer::start_export(api.clone(), &snapshot, name, call.query.flag("live")).await?;
     let or_stopped = |item: Option<_>| item.unwrap_or(Err(VolumeError::Request(RequestError::Stopping)));
     // An error before the first part can still become an error response.

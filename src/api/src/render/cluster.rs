@@ -11,9 +11,9 @@ use peer_api_types::{
 use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
 use peer_model::ids::NodeId;
 use peer_model::network::NetworkSupport;
-use peer_model::node::Liveness;
+use peer_model::node::{Availability, Liveness};
 use peer_model::task::TaskPhase;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Node certificates are valid for 90 days, as in Swarm.
 const CERTIFICATE_VALIDITY_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
@@ -109,6 +109,7 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
         warnings.push(format!("this node cannot write to its disk: {reason}"));
     }
     warnings.extend(snapshot.cluster.conflicts.iter().cloned());
+    warnings.extend(volume_warnings(snapshot));
     let network = network_status(snapshot);
     if let Some(reason) = &network.failure {
         warnings.push(format!(
@@ -134,6 +135,30 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// Returns a warning for each unavailable or drained node that has the volume of a task.
+fn volume_warnings(snapshot: &Snapshot) -> Vec<String> {
+    let live = snapshot.tasks.iter().filter(|view| view.task.desired.is_live());
+    let services: BTreeSet<&String> = live.map(|view| &view.service_name).collect();
+    let mut by_node = BTreeMap::<_, Vec<&str>>::new();
+    for view in snapshot.volumes.iter().filter(|view| view.services.iter().any(|name| services.contains(name))) {
+        let (state, advice) = match snapshot.node(view.binding.node) {
+            None => ("was removed", "see the other copies with `peer volume ls`"),
+            Some(_) if !view.is_available => {
+                ("is unavailable", "restore the node, or see the other copies with `peer volume ls`")
+            }
+            Some(node) if node.spec.availability == Availability::Drain => {
+                ("is drained", "move them with `peer volume move VOLUME NODE`")
+            }
+            Some(_) => continue,
+        };
+        by_node.entry((&view.hostname, state, advice)).or_default().push(&view.binding.name);
+    }
+    let describe = |((host, state, advice), names): ((&String, &str, &str), Vec<&str>)| {
+        format!("tasks are waiting for volumes on {host}, which {state}: {}; {advice}", names.join(", "))
+    };
+    by_node.into_iter().map(describe).collect()
 }
 
 /// Renders `/peer/status`. `mesh` is a description of the data plane.

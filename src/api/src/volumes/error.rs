@@ -3,6 +3,7 @@
 use crate::response::ApiError;
 use axum::http::StatusCode;
 use peer_core::io::RequestError;
+use peer_engine::volumes::ArchiveError;
 use peer_model::engine::OpError;
 use std::io;
 
@@ -16,7 +17,7 @@ pub enum VolumeError {
     NotBound(String),
     #[error(
         "volume {volume} does not exist on {host}; to let its task start with an empty volume: peer volume release \
-         {volume}"
+         --force {volume}"
     )]
     Missing { volume: String, host: String },
     #[error("volume {volume} on {host} is an incomplete copy; repeat the import that wrote it")]
@@ -27,8 +28,32 @@ pub enum VolumeError {
     )]
     Exists { volume: String, host: String },
     #[error(
+        "{host} already has data in volume {volume}; to use that data instead of the data on {from}, run `peer volume \
+         move --no-copy {volume} {host}`; to overwrite it with the data on {from}, run `peer volume move --replace \
+         {volume} {host}`"
+    )]
+    DestinationHasData { volume: String, host: String, from: String },
+    #[error("{host} has no complete copy of volume {volume}; see where it exists with: peer volume inspect {volume}")]
+    NoCopy { volume: String, host: String },
+    #[error(
+        "volume {volume} is on {host}, which is available, and a release can restart its task without the data; to \
+         move the data, run `peer volume move {volume} NODE`; to release it anyway, add --force"
+    )]
+    ReleaseOfAvailable { volume: String, host: String },
+    #[error(
+        "volume {volume} also exists on {hosts}, so its task could start on outdated data; use one of these copies \
+         with `peer volume move --no-copy {volume} NODE`, restore a backup with `peer volume import --replace --node \
+         NODE {volume} FILE`, or remove the copies with `docker volume rm {volume}` on their nodes; to release it \
+         anyway, add --force"
+    )]
+    ReleaseWithCopies { volume: String, hosts: String },
+    #[error("the data is compressed with {program}; decompress it first: {program} -dc FILE | {command}")]
+    Compressed { program: &'static str, command: String },
+    #[error("{0}; create an archive with `peer volume export` or `tar -C DIRECTORY -cf FILE .`")]
+    InvalidArchive(ArchiveError),
+    #[error(
         "volume {volume} on {host} keeps its data outside the engine, in a host path, a device or a plugin; copy \
-         that data yourself, then run: peer volume release {volume}"
+         that data yourself, then run: peer volume release --force {volume}"
     )]
     External { volume: String, host: String },
     #[error("container {container} on {host} mounts volume {volume}; remove that container first")]
@@ -52,6 +77,8 @@ pub enum VolumeError {
     BindPending { volume: String, host: String },
     #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node")]
     Unsuitable { volume: String, host: String, reason: String },
+    #[error("{host} cannot run the tasks of volume {volume}: {reason}; choose another node with --node NODE")]
+    UnsuitableForImport { volume: String, host: String, reason: String },
     #[error(
         "no other node can run the tasks of volume {0}; check the nodes' availability and the service's constraints"
     )]
@@ -61,6 +88,12 @@ pub enum VolumeError {
          import --replace --node NODE {volume} FILE"
     )]
     SourceDown { volume: String, host: String },
+    #[error(
+        "volume {volume} is on {host}, which was removed from the cluster; use another node's copy with `peer volume \
+         move --no-copy {volume} NODE`, restore a backup with `peer volume import --replace --node NODE {volume} \
+         FILE`, or start without the data with `peer volume release {volume}`"
+    )]
+    SourceRemoved { volume: String, host: String },
     #[error("the checksum of the received data differs from the sender's; repeat the command")]
     Checksum,
     #[error("cannot read the archive from the client: {0}")]
@@ -102,13 +135,19 @@ impl From<VolumeError> for ApiError {
             | Missing { .. }
             | Incomplete { .. }
             | Exists { .. }
+            | DestinationHasData { .. }
+            | NoCopy { .. }
+            | ReleaseOfAvailable { .. }
+            | ReleaseWithCopies { .. }
+            | UnsuitableForImport { .. }
+            | SourceRemoved { .. }
             | External { .. }
             | Mounted { .. }
             | Busy(_)
             | HoldLost(_)
             | Unsuitable { .. }
             | NoDestination(_) => StatusCode::CONFLICT,
-            Upload(_) | Cancelled => StatusCode::BAD_REQUEST,
+            Upload(_) | Compressed { .. } | InvalidArchive(_) | Cancelled => StatusCode::BAD_REQUEST,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         ApiError::new(status, error.to_string())

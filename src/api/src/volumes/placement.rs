@@ -20,10 +20,12 @@ impl Endpoint {
 
     /// Returns the endpoint of the node that `volume` is bound to.
     pub fn of_volume(snapshot: &Snapshot, volume: &str) -> Result<Self, VolumeError> {
-        let node = snapshot.volume(volume).map(|view| view.binding.node);
-        let node = node.ok_or_else(|| VolumeError::NotBound(volume.to_owned()))?;
-        let endpoint = snapshot.node(node).and_then(Self::of);
-        endpoint.ok_or_else(|| VolumeError::SourceDown { volume: volume.to_owned(), host: snapshot.hostname(node) })
+        let view = snapshot.volume(volume).ok_or_else(|| VolumeError::NotBound(volume.to_owned()))?;
+        let (volume, host) = (volume.to_owned(), view.hostname.clone());
+        match snapshot.node(view.binding.node) {
+            Some(node) => Self::of(node).ok_or(VolumeError::SourceDown { volume, host }),
+            None => Err(VolumeError::SourceRemoved { volume, host }),
+        }
     }
 }
 

@@ -221,8 +221,8 @@ impl Session<'_> {
         let temporary = format!("peer-import.{name}");
         volumes.remove(&temporary).await?;
         let checksum = self.receive(&temporary, request, client).await?;
-        volumes.remove(name).await?;
-        // If this fails, the volume stays incomplete, so that no task starts on it.
+        // After a failure or a crash from here on, the volume is incomplete, so no task starts on it.
+        volumes.remove_for_replacement(name).await?;
         let (sender, parts) = mpsc::channel(QUEUE_CAPACITY);
         let (read, written) =
             tokio::join!(volumes.read(&temporary, sender), volumes.write(name, &request.settings, parts));

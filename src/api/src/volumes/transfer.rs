@@ -12,13 +12,14 @@ use super::protocol::{
 };
 use super::server::{QUEUE_CAPACITY, check_readable, check_replaceable};
 use crate::{Api, ApiError, Snapshot};
-use axum::body::{BodyDataStream, Bytes};
-use futures_util::StreamExt;
+use axum::body::{Body, BodyDataStream, Bytes};
+use futures_util::{StreamExt, stream};
 use peer_api_types::{TransferStage, VolumeProgress};
 use peer_core::io::VolumeChange;
-use peer_engine::volumes::{LocalVolume, VolumeSettings};
+use peer_engine::volumes::{ArchiveError, CopyState, LocalVolume, VolumeSettings, check_archive_start};
 use peer_model::ids::NodeId;
 use peer_model::volume::HoldPurpose;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +35,9 @@ const MAX_CANDIDATES: usize = 3;
 const PROGRESS_CAPACITY: usize = 64;
 /// How long the rest of a failed upload is read. A client that cannot send may miss the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much of an upload is checked before a task is stopped. An ISO image starts with 32 KiB of
+/// zeros.
+const CHECKED_UPLOAD_BYTES: usize = 128 * 1024;
 
 /// Sends a request whose response is a list of volumes.
 async fn query(api: &Api, node: &Endpoint, request: Request) -> Result<Vec<LocalVolume>, VolumeError> {
@@ -73,6 +77,14 @@ async fn find_source(api: &Api, source: &Endpoint, name: &str) -> Result<LocalVo
     }
 }
 
+/// Checks that `node` has a complete volume `name`.
+async fn check_copy(api: &Api, node: &Endpoint, name: &str) -> Result<(), VolumeError> {
+    match find(api, node, name).await? {
+        Some(volume) if volume.copy != Some(CopyState::Incomplete) => Ok(()),
+        _ => Err(VolumeError::NoCopy { volume: name.to_owned(), host: node.host.clone() }),
+    }
+}
+
 /// A move or an import that has passed its checks.
 pub struct Transfer {
     /// The volume that the client named.
@@ -88,8 +100,18 @@ struct PlannedCopy {
     settings: VolumeSettings,
     /// The node that the volume was bound to during the checks.
     bound_to: Option<NodeId>,
-    /// The node that has the data, or `None` if the client sends it.
-    source: Option<Endpoint>,
+    source: Source,
+}
+
+/// The origin of a volume's data.
+#[derive(PartialEq)]
+enum Source {
+    /// The node that the volume is bound to.
+    Node(Endpoint),
+    /// The client's archive.
+    Upload,
+    /// The destination already has the data.
+    Destination,
 }
 
 impl Transfer {
@@ -130,6 +152,23 @@ impl Transfer {
         result
     }
 
+    /// Checks a move that binds a volume and its group to the copies that `node` already has.
+    pub async fn plan_rebind(api: &Api, snapshot: &Snapshot, name: &str, node: NodeId) -> Result<Self, VolumeError> {
+        let volumes = snapshot.volume(name).map(|bound| group(snapshot, bound)).unwrap_or_default();
+        let destination = check_node(snapshot, &volumes, name, node)?;
+        let names: BTreeSet<&str> = volumes.iter().map(|view| view.binding.name.as_str()).chain([name]).collect();
+        let mut copies = Vec::new();
+        for name in names {
+            check_copy(api, &destination, name).await?;
+            let bound_to = snapshot.volume(name).map(|view| view.binding.node);
+            if bound_to != Some(node) {
+                let settings = VolumeSettings::default();
+                copies.push(PlannedCopy { name: name.to_owned(), settings, bound_to, source: Source::Destination });
+            }
+        }
+        Ok(Self { name: name.to_owned(), destination, replace: false, copies })
+    }
+
     /// Checks an import. The default destination is the volume's node, or else this node.
     pub async fn plan_import(
         api: &Api,
@@ -140,16 +179,54 @@ impl Transfer {
     ) -> Result<Self, VolumeError> {
         let view = snapshot.volume(name);
         let bound_to = view.map(|view| view.binding.node);
-        if let Some(node) = bound_to.filter(|_| !replace) {
-            return Err(VolumeError::Exists { volume: name.to_owned(), host: snapshot.hostname(node) });
+        if let Some(view) = view.filter(|_| !replace) {
+            return Err(VolumeError::Exists { volume: name.to_owned(), host: view.hostname.clone() });
         }
         let node = node.or(bound_to).unwrap_or(snapshot.cluster.node);
-        let destination = check_node(snapshot, view.as_slice(), name, node)?;
+        if let Some(view) = view.filter(|_| snapshot.node(node).is_none()) {
+            return Err(VolumeError::SourceRemoved { volume: name.to_owned(), host: view.hostname.clone() });
+        }
+        let destination = check_node(snapshot, view.as_slice(), name, node).map_err(|error| match error {
+            VolumeError::Unsuitable { volume, host, reason } => {
+                VolumeError::UnsuitableForImport { volume, host, reason }
+            }
+            other => other,
+        })?;
         let existing = find(api, &destination, name).await?;
         existing.as_ref().map_or(Ok(()), |volume| check_replaceable(volume, &destination.host, replace))?;
         let settings = existing.map(|volume| volume.settings).unwrap_or_default();
-        let copies = vec![PlannedCopy { name: name.to_owned(), settings, bound_to, source: None }];
+        let copies = vec![PlannedCopy { name: name.to_owned(), settings, bound_to, source: Source::Upload }];
         Ok(Self { name: name.to_owned(), destination, replace, copies })
+    }
+
+    /// Checks the start of an import's archive, so that a wrong file stops no task. `upload` yields
+    /// the whole archive afterwards.
+    pub async fn check_upload(&self, upload: &mut BodyDataStream) -> Result<(), VolumeError> {
+        let mut start = Vec::new();
+        let reading = async {
+            while start.len() < CHECKED_UPLOAD_BYTES {
+                let Some(part) = upload.next().await else { return Ok(true) };
+                start.extend_from_slice(&part.map_err(|error| VolumeError::Upload(error.to_string()))?);
+            }
+            Ok::<_, VolumeError>(false)
+        };
+        let is_complete = timeout(IDLE_TIMEOUT, reading).await.map_err(|_| upload_stalled())??;
+        check_archive_start(&start, is_complete).map_err(|error| match error {
+            ArchiveError::Compressed { program } => {
+                let (replace, host) = (if self.replace { " --replace" } else { "" }, &self.destination.host);
+                let command = format!("peer volume import{replace} --node {host} {} -", self.name);
+                VolumeError::Compressed { program, command }
+            }
+            other => VolumeError::InvalidArchive(other),
+        })?;
+        let whole = if is_complete {
+            Body::from(start)
+        } else {
+            let rest = std::mem::replace(upload, Body::empty().into_data_stream());
+            Body::from_stream(stream::iter([Ok(Bytes::from(start))]).chain(rest))
+        };
+        *upload = whole.into_data_stream();
+        Ok(())
     }
 
     /// Starts the transfer. `upload` is the archive of an import. Dropping the receiver cancels the
@@ -201,7 +278,7 @@ impl Transfer {
         reports: &mpsc::Sender<VolumeProgress>,
     ) -> Result<(), VolumeError> {
         for copy in &self.copies {
-            let purpose = if copy.source.is_some() { HoldPurpose::Move } else { HoldPurpose::Import };
+            let purpose = if copy.source == Source::Upload { HoldPurpose::Import } else { HoldPurpose::Move };
             holds.acquire(&copy.name, copy.bound_to, purpose).await?;
         }
         tokio::select! {
@@ -233,15 +310,24 @@ impl Transfer {
         // A report is dropped if the client is slow or gone.
         let send = |progress| drop(reports.try_send(progress));
         for PlannedCopy { name, settings, source, .. } in &self.copies {
+            let source = match source {
+                Source::Node(node) => Some(node),
+                Source::Upload => None,
+                Source::Destination => {
+                    // Another transfer may have changed the copy before the hold began.
+                    check_copy(api, &self.destination, name).await?;
+                    continue;
+                }
+            };
             // An import does not wait for other nodes. They may be down, and their data is unused.
-            let node = source.as_ref().unwrap_or(&self.destination).node;
+            let node = source.unwrap_or(&self.destination).node;
             holds.wait_stopped(name, node, || send(self.report(TransferStage::Stopping, name))).await?;
             let on_progress = |bytes| send(VolumeProgress { bytes, ..self.report(TransferStage::Copying, name) });
             on_progress(0);
             let request = WriteRequest {
                 name: name.clone(),
                 settings: settings.clone(),
-                source: source.clone(),
+                source: source.cloned(),
                 replace: self.replace,
                 hold: holds.version(name),
             };
@@ -272,9 +358,14 @@ impl PlannedCopy {
             return Err(VolumeError::External { volume: name.to_owned(), host: source.host });
         }
         if let Some(existing) = find(api, destination, name).await? {
-            check_replaceable(&existing, &destination.host, replace)?;
+            check_replaceable(&existing, &destination.host, replace).map_err(|error| match error {
+                VolumeError::Exists { volume, host } => {
+                    VolumeError::DestinationHasData { volume, host, from: source.host.clone() }
+                }
+                other => other,
+            })?;
         }
-        Ok(Self { name: name.to_owned(), settings, bound_to: Some(source.node), source: Some(source) })
+        Ok(Self { name: name.to_owned(), settings, bound_to: Some(source.node), source: Source::Node(source) })
     }
 }
 
@@ -302,7 +393,7 @@ async fn send_upload(upload: Option<&mut BodyDataStream>, writer: &mut FrameWrit
             let part = match timeout(IDLE_TIMEOUT, upload.next()).await {
                 Ok(Some(Ok(part))) => part,
                 Ok(Some(Err(error))) => return VolumeError::Upload(error.to_string()),
-                Err(_) => return VolumeError::Upload(format!("nothing arrived for {} s", IDLE_TIMEOUT.as_secs())),
+                Err(_) => return upload_stalled(),
                 Ok(None) => {
                     let _ = writer.send(Frame::Message(Message::End(hasher.finish()))).await;
                     break;
@@ -315,6 +406,10 @@ async fn send_upload(upload: Option<&mut BodyDataStream>, writer: &mut FrameWrit
         }
     }
     std::future::pending().await
+}
+
+fn upload_stalled() -> VolumeError {
+    VolumeError::Upload(format!("too little data arrived within {} s", IDLE_TIMEOUT.as_secs()))
 }
 
 /// Reads the rest of an upload for a short time.

@@ -138,9 +138,14 @@ impl<'a> TaskCounts<'a> {
     pub fn first_task_error(&self) -> Option<String> {
         let describe_error = |(name, task): &(String, &Task)| match task.status.err.as_str() {
             "" => None,
-            error => Some(format!("{name}: {}", task_error::shorten(error, MAX_ERROR_CHARS))),
+            error => Some(format!("{name}: {}", shorten(error))),
         };
         if self.converged() { None } else { self.lines.iter().find_map(describe_error) }
+    }
+
+    /// Returns the advice of the first task that waits for its volume.
+    pub fn volume_advice(&self) -> Option<&str> {
+        self.lines.iter().find_map(|(_, task)| Some(task_error::split_volume_advice(&task.status.err)?.1))
     }
 
     /// Returns true if a task reports an error or has stopped.
@@ -176,12 +181,17 @@ impl<'a> TaskCounts<'a> {
         for (name, task) in self.lines.iter().take(desired) {
             let (error, state) = (&task.status.err, &task.status.state);
             if !error.is_empty() {
-                display.set(name, &task_error::shorten(error, MAX_ERROR_CHARS), None);
+                display.set(name, &shorten(error), None);
             } else if task.desired_state.rank() <= target_rank && state.rank() <= target_rank {
                 display.set(name, &format!("{state:<9}"), Some((state.rank(), target_rank)));
             }
         }
     }
+}
+
+/// Shortens a task's error. Advice about a volume is omitted, because it gets its own lines.
+fn shorten(error: &str) -> String {
+    task_error::shorten(task_error::split_volume_advice(error).map_or(error, |(cause, _)| cause), MAX_ERROR_CHARS)
 }
 
 /// Selects the least advanced task for `key`: the lowest desired state, then the lowest observed

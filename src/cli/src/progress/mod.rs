@@ -130,6 +130,9 @@ async fn watch_all(targets: &[WaitTarget<'_>], client: &Client, console: &mut Co
         if let Some((watcher, _)) = watchers.iter().find(|(watcher, _)| watcher.stalled) {
             display.set(HINT_LINE, &interrupt_hint(watcher.target.display_name), None);
         }
+        if let Some(advice) = watchers.iter().find_map(|(watcher, _)| watcher.volume_advice.as_ref()) {
+            show_advice(&mut display, advice);
+        }
         display.draw(console)?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -149,11 +152,20 @@ struct ServiceWatcher<'a> {
     stalled: bool,
     /// The error of a task that was not running at the last poll.
     task_error: Option<String>,
+    /// The advice of a task that waited for its volume at the last poll.
+    volume_advice: Option<String>,
     /// The reason for an automatic rollback, if one was observed.
     rollback_reason: Option<String>,
     last_response: Instant,
     /// One warning for each published port and node on which the port cannot be opened.
     port_warnings: Vec<String>,
+}
+
+/// Displays each alternative of `advice` on its own line, because a terminal cuts long lines off.
+fn show_advice(display: &mut ProgressDisplay, advice: &str) {
+    for (id, text) in [RECOVERY_LINE, "or"].into_iter().zip(advice.splitn(2, ", or ")) {
+        display.set(id, text, None);
+    }
 }
 
 fn interrupt_hint(display_name: &str) -> String {
@@ -195,6 +207,7 @@ impl<'a> ServiceWatcher<'a> {
             poll_count: 0,
             stalled: false,
             task_error: None,
+            volume_advice: None,
             rollback_reason: None,
             last_response,
             port_warnings,
@@ -274,11 +287,17 @@ impl<'a> ServiceWatcher<'a> {
         let serving = if in_progress { self.serving_task_count().await? } else { None };
         counts.update_display(&mut self.display, RolloutState { rolling_back, serving });
         self.task_error = counts.first_task_error();
+        self.volume_advice = counts.volume_advice().map(str::to_owned);
         if !self.stalled && (counts.has_task_error() || self.is_rollback_stalled(&counts)) {
             self.stalled = true;
             self.display.set(HINT_LINE, &interrupt_hint(self.target.display_name), None);
-            let command = if in_progress { self.recovery_command(rolling_back).await } else { None };
+            // A rollback would wait for the same volume.
+            let can_roll_back = in_progress && self.volume_advice.is_none();
+            let command = if can_roll_back { self.recovery_command(rolling_back).await } else { None };
             command.iter().for_each(|command| self.display.set(RECOVERY_LINE, command, None));
+        }
+        if let Some(advice) = &self.volume_advice {
+            show_advice(&mut self.display, advice);
         }
         if let Some(reason) = counts.job_failure() {
             self.display.draw(console)?;

@@ -264,6 +264,15 @@ async fn stalled_rollback_shows_recovery_hint() {
     assert!(out.contains(expected), "{out}");
 }
 
+#[tokio::test]
+async fn update_that_waits_for_volume_shows_whole_advice_and_no_rollback() {
+    let error = peer_model::volume::waiting_reason("data", "node2", "node drained", true).leak();
+    let waiting = PollState { fallback: 1, ..poll_state(&["pending"]).with_update("updating", "").with_error(error) };
+    let (_, out) = wait_on_states(vec![waiting, poll_state(&["running", "running"])], Operation::Deploy).await;
+    assert!(out.contains("to recover: run `peer volume move data NODE` to move the data\n"), "{out}");
+    assert!(out.contains("or: run `peer volume release data`") && !out.contains("rollback"), "{out}");
+}
+
 /// Before the leader starts the rollback, the running tasks can look already rolled back.
 #[tokio::test]
 async fn rollback_is_not_counted_before_it_starts() {

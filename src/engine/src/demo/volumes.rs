@@ -2,7 +2,7 @@
 
 use super::DemoEngine;
 use crate::refused;
-use crate::volumes::{ArchiveStream, CopyState, LocalVolume, VolumeSettings, named_mounts};
+use crate::volumes::{ArchiveStream, CopyState, LocalVolume, VolumeSettings, marked_error, marker_name, named_mounts};
 use futures_util::{StreamExt, stream};
 use hyper::body::Bytes;
 use peer_model::engine::{ContainerOwner, ContainerPlan, OpError};
@@ -43,6 +43,11 @@ impl DemoEngine {
         });
     }
 
+    /// Deletes a volume on this host, together with its state.
+    pub fn delete_volume(&self, name: &str) {
+        self.with_volumes(|volumes| volumes.remove(name));
+    }
+
     /// Makes every read of a volume wait after half of the content, or lets the reads continue.
     pub fn set_volume_reads_paused(&self, paused: bool) {
         self.volumes.reads_paused.send_replace(paused);
@@ -57,6 +62,9 @@ impl DemoEngine {
     pub(super) fn prepare_volumes(&self, plan: &ContainerPlan) -> Result<(), OpError> {
         self.with_volumes(|volumes| {
             for (name, mount) in named_mounts(plan) {
+                if volumes.contains_key(&marker_name(name)) {
+                    return Err(marked_error(name, &plan.context.node_hostname));
+                }
                 let new_volume = || Volume::new(VolumeSettings::requested_by(mount).unwrap_or_default(), None);
                 let volume = volumes.entry(name.to_owned()).or_insert_with(new_volume);
                 volume.describe(name).check_mount(mount, &plan.context.node_hostname)?;
@@ -90,16 +98,21 @@ impl DemoEngine {
         Ok(stream::iter([Ok(first_half)]).chain(stream::once(rest)).boxed())
     }
 
+    pub(crate) async fn create_copy(&self, name: &str, settings: &VolumeSettings) -> Result<(), OpError> {
+        self.store.check_reachable().await?;
+        self.with_volumes(|volumes| {
+            volumes.insert(name.to_owned(), Volume::new(settings.clone(), Some(CopyState::Incomplete)))
+        });
+        Ok(())
+    }
+
     pub(crate) async fn write_volume(
         &self,
         name: &str,
         settings: &VolumeSettings,
         mut parts: mpsc::Receiver<Bytes>,
     ) -> Result<(), OpError> {
-        self.store.check_reachable().await?;
-        self.with_volumes(|volumes| {
-            volumes.insert(name.to_owned(), Volume::new(settings.clone(), Some(CopyState::Incomplete)))
-        });
+        self.create_copy(name, settings).await?;
         let mut archive = Vec::new();
         while let Some(part) = parts.recv().await {
             if archive.len() + part.len() > MAX_VOLUME_BYTES {
@@ -130,7 +143,7 @@ impl DemoEngine {
         for user in &volume.users {
             self.store.remove(owner, &user.container).await?;
         }
-        self.with_volumes(|volumes| volumes.remove(&volume.name));
+        self.delete_volume(&volume.name);
         Ok(())
     }
 }

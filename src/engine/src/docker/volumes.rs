@@ -8,7 +8,8 @@
 
 use super::{CALL_TIMEOUT, DockerEngine, ignore_already_done, status, to_op_error};
 use crate::volumes::{
-    ArchiveStream, CopyState, LocalVolume, RootDirectory, SERVICE_NAME_LABEL, VolumeSettings, VolumeUser, named_mounts,
+    ArchiveStream, CopyState, LocalVolume, RootDirectory, SERVICE_NAME_LABEL, VolumeSettings, VolumeUser, marked_error,
+    marker_name, named_mounts,
 };
 use crate::{owned_task, refused};
 use bollard::errors::Error;
@@ -52,6 +53,10 @@ impl DockerEngine {
     /// Checks the existing volumes that `plan` mounts, and marks copies among them as used.
     pub(super) async fn prepare_volumes(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
         for (name, mount) in named_mounts(plan) {
+            // A marker is in force as long as it has its helper container.
+            if !self.containers(Some(&marker_name(name))).await?.is_empty() {
+                return Err(marked_error(name, &plan.context.node_hostname));
+            }
             let volume = match self.client(CALL_TIMEOUT)?.inspect_volume(name).await {
                 Ok(volume) => describe(owner, volume, &self.containers(Some(name)).await?),
                 // The client cannot parse the status that some plugins add. If the volume is

@@ -10,14 +10,41 @@ const BLOCK_BYTES: usize = 512;
 const MAX_PAX_BYTES: u64 = 1024 * 1024;
 /// An archive ends with this many blocks of zeros.
 const END_BLOCKS: u8 = 2;
+/// The first bytes of compressed data, and the program that writes them.
+const COMPRESSION_FORMATS: [(&[u8], &str); 4] =
+    [(b"\x1f\x8b", "gzip"), (b"\x28\xb5\x2f\xfd", "zstd"), (b"\xfd7zXZ", "xz"), (b"BZh", "bzip2")];
 
 /// The reason why the data is not a complete tar archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ArchiveError {
+pub enum ArchiveError {
+    /// The data starts like the output of a compression program.
+    #[error("the data is compressed with {program}")]
+    Compressed {
+        /// The program's name. It decompresses with the options `-dc`.
+        program: &'static str,
+    },
+    /// A header has the wrong format or checksum.
     #[error("the data is not an uncompressed tar archive, or it is damaged")]
     InvalidHeader,
+    /// The end marker is missing.
     #[error("the tar archive is incomplete")]
     Truncated,
+    /// The end marker is followed by more than padding. Disk images start with such a marker.
+    #[error("the data is not a single tar archive: other data follows the end marker, as in a disk image")]
+    TrailingData,
+}
+
+/// Checks the first bytes of an archive. `is_complete` is true if no more bytes follow.
+pub fn check_archive_start(bytes: &[u8], is_complete: bool) -> Result<(), ArchiveError> {
+    let mut scanner = ArchiveScanner::default();
+    // A file name can start with the same bytes as compressed data, so the header decides first.
+    let (first, rest) = bytes.split_at(BLOCK_BYTES.min(bytes.len()));
+    if scanner.scan(first).is_err() || is_complete && first.len() < BLOCK_BYTES {
+        let format = COMPRESSION_FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic));
+        return Err(format.map_or(ArchiveError::InvalidHeader, |(_, program)| ArchiveError::Compressed { program }));
+    }
+    scanner.scan(rest)?;
+    if is_complete { scanner.finish().map(drop) } else { Ok(()) }
 }
 
 /// The attributes of an archive's top directory, `./`.
@@ -65,7 +92,7 @@ impl ArchiveScanner {
                 self.header.clear();
             }
         }
-        Ok(())
+        if bytes.iter().all(|byte| *byte == 0) { Ok(()) } else { Err(ArchiveError::TrailingData) }
     }
 
     /// Returns whether the end marker has arrived.
@@ -167,6 +194,24 @@ mod tests {
         for length in 0..archive.len() {
             assert_eq!(scan(&archive[..length], 700), Err(ArchiveError::Truncated), "{length}");
         }
+    }
+
+    #[test]
+    fn only_zeros_may_follow_end_marker() {
+        for part_size in [1, 700, 1 << 20] {
+            assert!(scan(&[archive(), vec![0; 9000]].concat(), part_size).is_ok());
+            let image = [vec![0; 1024], vec![1]].concat();
+            assert_eq!(scan(&image, part_size), Err(ArchiveError::TrailingData));
+        }
+    }
+
+    #[test]
+    fn start_of_other_format_is_rejected() {
+        assert_eq!(check_archive_start(&archive()[..2000], false), Ok(()));
+        assert_eq!(check_archive_start(&archive()[..2000], true), Err(ArchiveError::Truncated));
+        assert_eq!(check_archive_start(b"text", true), Err(ArchiveError::InvalidHeader));
+        let zstd = [b"\x28\xb5\x2f\xfd".to_vec(), vec![7; 600]].concat();
+        assert_eq!(check_archive_start(&zstd, false), Err(ArchiveError::Compressed { program: "zstd" }));
     }
 
     #[test]

@@ -3,10 +3,14 @@
 //! A volume that is written from an archive has a [`CopyState`] until a task uses it. The engine
 //! stores that state, so it survives a crash of the agent. A task never starts on an incomplete
 //! copy, and a copy that no task has used can be replaced without losing data.
+//!
+//! The state is lost when the volume is removed. A *marker* covers that time: while the empty,
+//! incomplete volume `peer-replace.NAME` exists, `NAME` counts as incomplete, even if it is missing.
 
 mod archive;
 
 pub(crate) use archive::RootDirectory;
+pub use archive::{ArchiveError, check_archive_start};
 
 use crate::{AnyEngine, refused};
 use archive::ArchiveScanner;
@@ -28,6 +32,9 @@ pub const LOCAL_DRIVER: &str = "local";
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The container label that holds the name of a task's service.
 pub(crate) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
+
+/// The start of a marker's name. The name of the marked volume follows.
+const MARKER_PREFIX: &str = "peer-replace.";
 
 /// The parts of a tar archive, as a driver reads them.
 pub(crate) type ArchiveStream = BoxStream<'static, Result<Bytes, OpError>>;
@@ -148,6 +155,33 @@ impl LocalVolume {
     }
 }
 
+/// Returns the name of the marker for `volume`.
+pub(crate) fn marker_name(volume: &str) -> String {
+    format!("{MARKER_PREFIX}{volume}")
+}
+
+/// Returns the error for a container on `host` that mounts a volume with a marker.
+pub(crate) fn marked_error(volume: &str, host: &str) -> OpError {
+    refused(format!(
+        "volume {volume} on {host} is being replaced, or that was interrupted: repeat the `peer volume import` or `peer \
+         volume move`"
+    ))
+}
+
+/// Replaces each marker in `volumes` with the incomplete volume that it stands for.
+fn apply_markers(volumes: Vec<LocalVolume>) -> Vec<LocalVolume> {
+    let (markers, mut volumes): (Vec<_>, Vec<_>) =
+        volumes.into_iter().partition(|volume| volume.name.starts_with(MARKER_PREFIX) && volume.copy.is_some());
+    for mut marker in markers {
+        marker.name = marker.name.split_off(MARKER_PREFIX.len());
+        match volumes.iter_mut().find(|volume| volume.name == marker.name) {
+            Some(volume) => volume.copy = Some(CopyState::Incomplete),
+            None => volumes.push(marker),
+        }
+    }
+    volumes
+}
+
 /// Returns the mounts of named volumes in `plan`, each with the volume's name.
 pub(crate) fn named_mounts(plan: &ContainerPlan) -> impl Iterator<Item = (&str, &Mount)> {
     let volumes = plan.spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
@@ -172,17 +206,23 @@ impl Volumes {
 
     /// Returns all named volumes.
     pub async fn list(&self) -> Result<Vec<LocalVolume>, OpError> {
-        match &self.engine {
-            AnyEngine::Docker(engine) => engine.list_volumes(self.owner).await,
-            AnyEngine::Demo(engine) => engine.list_volumes().await,
-        }
+        Ok(apply_markers(match &self.engine {
+            AnyEngine::Docker(engine) => engine.list_volumes(self.owner).await?,
+            AnyEngine::Demo(engine) => engine.list_volumes().await?,
+        }))
     }
 
     /// Returns a volume, if it exists.
     pub async fn find(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
+        let found = [self.find_in_engine(name).await?, self.find_in_engine(&marker_name(name)).await?];
+        Ok(apply_markers(found.into_iter().flatten().collect()).into_iter().find(|volume| volume.name == name))
+    }
+
+    /// Returns a volume as the engine reports it, regardless of a marker.
+    async fn find_in_engine(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
         match &self.engine {
             AnyEngine::Docker(engine) => engine.find_volume(self.owner, name).await,
-            AnyEngine::Demo(_) => Ok(self.list().await?.into_iter().find(|volume| volume.name == name)),
+            AnyEngine::Demo(engine) => Ok(engine.list_volumes().await?.into_iter().find(|volume| volume.name == name)),
         }
     }
 
@@ -225,11 +265,12 @@ impl Volumes {
     /// Flushes a written volume to disk and changes its state to [`CopyState::Unused`].
     pub async fn complete_copy(&self, name: &str) -> Result<(), OpError> {
         match &self.engine {
-            AnyEngine::Docker(engine) => engine.complete_copy(name).await,
+            AnyEngine::Docker(engine) => engine.complete_copy(name).await?,
             AnyEngine::Demo(engine) => {
-                engine.change_copy_state(name, CopyState::Incomplete, Some(CopyState::Unused)).await
+                engine.change_copy_state(name, CopyState::Incomplete, Some(CopyState::Unused)).await?;
             }
         }
+        self.remove_marker(name).await
     }
 
     /// Turns a [`CopyState::Unused`] copy into an ordinary volume. Has no effect on other volumes.
@@ -243,14 +284,52 @@ impl Volumes {
     /// Removes a volume, and the stopped containers of this node's tasks that mount it. Fails if
     /// any other container mounts it. A missing volume is not an error.
     pub async fn remove(&self, name: &str) -> Result<(), OpError> {
-        let Some(volume) = self.find(name).await? else { return Ok(()) };
-        if let Some(user) = volume.users.iter().find(|user| user.is_running || user.service.is_none()) {
-            return Err(refused(format!("container {} mounts volume {name}", user.container)));
+        let Some(volume) = self.find_removable(name).await? else { return Ok(()) };
+        // The engine removes the state before the data.
+        let has_new_marker = volume.copy == Some(CopyState::Incomplete) && self.create_marker(&volume).await?;
+        self.remove_from_engine(&volume).await?;
+        if has_new_marker { self.remove_marker(name).await } else { Ok(()) }
+    }
+
+    /// Removes a volume like [`Self::remove`], but keeps tasks from starting without it. It counts
+    /// as incomplete until [`Self::complete_copy`], even after a crash.
+    pub async fn remove_for_replacement(&self, name: &str) -> Result<(), OpError> {
+        let Some(volume) = self.find_removable(name).await? else { return Ok(()) };
+        self.create_marker(&volume).await?;
+        self.remove_from_engine(&volume).await
+    }
+
+    async fn find_removable(&self, name: &str) -> Result<Option<LocalVolume>, OpError> {
+        let volume = self.find_in_engine(name).await?;
+        match volume.iter().flat_map(|volume| &volume.users).find(|user| user.is_running || user.service.is_none()) {
+            Some(user) => Err(refused(format!("container {} mounts volume {name}", user.container))),
+            None => Ok(volume),
+        }
+    }
+
+    async fn remove_from_engine(&self, volume: &LocalVolume) -> Result<(), OpError> {
+        match &self.engine {
+            AnyEngine::Docker(engine) => engine.remove_volume(self.owner, volume).await,
+            AnyEngine::Demo(engine) => engine.remove_volume(self.owner, volume).await,
+        }
+    }
+
+    /// Creates the marker for `volume`, with the same settings. Returns false if it already exists.
+    async fn create_marker(&self, volume: &LocalVolume) -> Result<bool, OpError> {
+        let name = marker_name(&volume.name);
+        if self.find_in_engine(&name).await?.is_some_and(|marker| marker.copy.is_some()) {
+            return Ok(false);
         }
         match &self.engine {
-            AnyEngine::Docker(engine) => engine.remove_volume(self.owner, &volume).await,
-            AnyEngine::Demo(engine) => engine.remove_volume(self.owner, &volume).await,
+            AnyEngine::Docker(engine) => engine.create_copy(&name, &volume.settings).await?,
+            AnyEngine::Demo(engine) => engine.create_copy(&name, &volume.settings).await?,
         }
+        Ok(true)
+    }
+
+    async fn remove_marker(&self, volume: &str) -> Result<(), OpError> {
+        let Some(marker) = self.find_removable(&marker_name(volume)).await? else { return Ok(()) };
+        self.remove_from_engine(&marker).await
     }
 }
 
@@ -273,7 +352,7 @@ async fn forward_archive(mut archive: ArchiveStream, out: mpsc::Sender<Bytes>) -
     }
 }
 
-/// Passes `input` to `out` up to the end of the archive, and discards the padding after it.
+/// Passes `input` to `out` up to the end of the archive, and checks that only padding follows.
 async fn scan_archive(
     mut input: mpsc::Receiver<Bytes>,
     out: mpsc::Sender<Bytes>,
@@ -287,7 +366,9 @@ async fn scan_archive(
         let _ = timeout(STALL_TIMEOUT, out.send(part)).await.map_err(|_| stalled())?;
     }
     drop(out);
-    while input.recv().await.is_some() {}
+    while let Some(part) = input.recv().await {
+        scanner.scan(&part).map_err(refused)?;
+    }
     scanner.finish().map_err(refused)
 }
 
