@@ -139,6 +139,6 @@ fn view_of(node: &Node, volume: &str) -> Option<VolumeView> {
 fn submit(ctx: &mut Context, cluster: &mut Cluster, node: usize, volume: &str, version: Hlc, change: VolumeChange) {
     ctx.log(Some(node), || format!("operator: {change:?} of volume {volume}"));
     let pending = PendingRequest { node, op: usize::MAX, sent_at: ctx.now, key: Key::Volume(volume.to_owned()) };
-    let request = Request::UpdateVolume { name: volume.to_owned(), version: Some(version), change };
+    let request = Request::UpdateVolumes { volumes: vec![(volume.to_owned(), Some(version))], change };
     cluster.request(ctx, node, request, Some(pending));
 }

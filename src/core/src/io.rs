@@ -431,12 +431,11 @@ pub enum Request {
     },
     /// Replaces the cluster's network settings.
     SetNetworkSettings(NetworkSettings),
-    /// Changes the binding of a volume.
-    UpdateVolume {
-        /// The volume's name.
-        name: String,
-        /// The expected `Version.Index` of the binding. `None` means that there is no binding.
-        version: Option<Hlc>,
+    /// Changes the bindings of volumes in one write.
+    UpdateVolumes {
+        /// The names of the volumes, and the expected `Version.Index` of their bindings. `None` means
+        /// that there is no binding. The receipt is for the first volume.
+        volumes: Vec<(String, Option<Hlc>)>,
         /// The change.
         change: VolumeChange,
     },

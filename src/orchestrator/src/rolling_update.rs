@@ -195,7 +195,7 @@ impl ServiceReconciler<'_> {
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         for (slot, tasks) in by_slot.iter_mut().filter(|(_, tasks)| tasks.current.is_none()) {
-            let revision = self.revision_for_new_tasks();
+            let revision = self.revision_for_empty_slot(*slot, scheduler);
             let can_start = self.can_start_in_slot(*slot, None, revision, soft_state);
             let desired = if can_start { DesiredState::Running } else { DesiredState::Ready };
             let id = new_id();
@@ -257,7 +257,7 @@ impl ServiceReconciler<'_> {
             }
         }
         let Some(successor) = tasks.successor.map(|id| self.tasks[id].clone()) else {
-            return self.advance_slot_without_successor(&current, soft_state);
+            return self.advance_slot_without_successor(&current, soft_state, scheduler);
         };
         if let Some(reason) = self.cancellation_reason(spec, &current, &successor, soft_state, scheduler) {
             self.advance_desired_state(successor.id, DesiredState::Shutdown, reason);
@@ -300,8 +300,8 @@ impl ServiceReconciler<'_> {
 
     /// Advances a slot that has no successor. Cancels an unplaced task of an old revision, and
     /// starts a prepared task once its predecessor has stopped.
-    fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState) {
-        if current.node.is_none() && current.revision != self.revision_for_new_tasks() {
+    fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState, scheduler: &Scheduler) {
+        if current.node.is_none() && current.revision != self.revision_for_empty_slot(current.slot, scheduler) {
             self.advance_desired_state(current.id, DesiredState::Shutdown, "superseded before it was placed");
             return;
         }

@@ -15,10 +15,11 @@ use super::{Change, ServiceReconciler};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{Availability, EngineState, Liveness};
+use peer_model::record::RevisionId;
 use peer_model::spec::VolumeClaim;
-use peer_model::task::{DesiredState, Task};
+use peer_model::task::{DesiredState, Slot, Task};
 use peer_model::volume::{VOLUME_STOP_REASON, VolumeBinding, VolumeHold, waiting_reason};
-use peer_scheduler::{NodeInfo, UnsuitableNode};
+use peer_scheduler::{NodeInfo, Scheduler, UnsuitableNode};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,11 +125,31 @@ impl ServiceReconciler<'_> {
     /// node then accepts the next task, so that a failed move leaves the service running.
     pub(super) fn resumes_after_hold(&self, task: &Task, node: NodeId) -> bool {
         let is_inactive = |info: &NodeInfo| is_working(info) && info.spec.availability != Availability::Active;
-        let placed = || self.tasks.all().filter(|t| t.slot == task.slot && t.node.is_some());
-        let last = placed().max_by_key(|t| (t.created, t.id));
         self.nodes.get(&node).is_some_and(is_inactive)
-            && placed().all(|t| !t.desired.is_live() && (t.node != Some(node) || self.is_terminal(t.id)))
-            && last.is_some_and(|last| last.node == Some(node) && last.message == VOLUME_STOP_REASON)
+            && self.stopped_by_hold(task.slot).is_some_and(|last| last.node == Some(node))
+    }
+
+    /// Returns the slot's last task if it was stopped for its volumes, and its node runs no other task
+    /// of the slot.
+    fn stopped_by_hold(&self, slot: Slot) -> Option<&Task> {
+        let placed = || self.tasks.all().filter(|t| t.slot == slot && t.node.is_some());
+        let last = placed().max_by_key(|t| (t.created, t.id)).filter(|last| last.message == VOLUME_STOP_REASON)?;
+        placed().all(|t| !t.desired.is_live() && (t.node != last.node || self.is_terminal(t.id))).then_some(last)
+    }
+
+    /// Returns the revision for a slot that has no placed task.
+    ///
+    /// Before a move, an operator may change a constraint so that it excludes the volume's node. If the
+    /// move then fails, the slot returns to the revision that ran there, and the update keeps waiting.
+    pub(super) fn revision_for_empty_slot(&self, slot: Slot, scheduler: &Scheduler) -> RevisionId {
+        let revision = self.revision_for_new_tasks();
+        let resumed = || {
+            self.specs.values().find(|spec| !spec.task.container.mounts.is_empty())?;
+            let last = self.stopped_by_hold(slot).filter(|last| self.is_with_data(last))?;
+            let fits = |id| Some(scheduler.check_running_task(last.node?, self.specs.get(&id)?).is_ok());
+            (!fits(revision)? && fits(last.revision)?).then_some(last.revision)
+        };
+        resumed().unwrap_or(revision)
     }
 
     /// Explains why the node of `binding` cannot run a task.

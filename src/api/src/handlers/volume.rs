@@ -154,8 +154,10 @@ pub async fn release(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     if !call.query.flag("force") {
         check_release(api, &snapshot, view).await?;
     }
-    let request =
-        CoreRequest::UpdateVolume { name: name.to_owned(), version: Some(view.index), change: VolumeChange::Release };
+    let request = CoreRequest::UpdateVolumes {
+        volumes: vec![(name.to_owned(), Some(view.index))],
+        change: VolumeChange::Release,
+    };
     response::updated(api.backend.request(request).await?)
 }
 

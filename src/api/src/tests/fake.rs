@@ -130,7 +130,7 @@ impl FakeAgent {
             }
             Request::RotateObject { .. }
             | Request::RotateMetricsToken { .. }
-            | Request::UpdateVolume { .. }
+            | Request::UpdateVolumes { .. }
             | Request::Rebalance { .. }
             | Request::SetRebalancePolicy(_)
             | Request::Leave

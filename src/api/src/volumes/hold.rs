@@ -56,7 +56,7 @@ impl Holds {
         version: Option<Hlc>,
         change: VolumeChange,
     ) -> Result<WriteReceipt, RequestError> {
-        self.api.backend.request(Request::UpdateVolume { name: name.to_owned(), version, change }).await
+        self.api.backend.request(Request::UpdateVolumes { volumes: vec![(name.to_owned(), version)], change }).await
     }
 
     /// Holds a volume, provided that it is still bound to `node`. Without `node`, the volume has no
@@ -118,14 +118,19 @@ impl Holds {
         }
     }
 
+    /// Binds all held volumes to `node` in one write, so that a kill cannot separate them. Fails if a
+    /// hold has not lasted until now. Returns whether the write is acknowledged.
+    pub async fn bind_all(&self, node: NodeId) -> Result<bool, VolumeError> {
+        let Some(first) = self.held.keys().next() else { return Ok(true) };
+        let volumes = self.held.iter().map(|(name, held)| (name.clone(), held.version)).collect();
+        let request = Request::UpdateVolumes { volumes, change: VolumeChange::Bind(node) };
+        is_end_acknowledged(first, self.api.backend.request(request).await)
+    }
+
     /// Ends the hold on `name` with `change`. Fails if the hold has not lasted until now. Returns
     /// whether the change is acknowledged.
     pub async fn end(&self, name: &str, change: VolumeChange) -> Result<bool, VolumeError> {
-        match self.update(name, self.version(name), change).await {
-            Ok(receipt) => Ok(!is_pending(&receipt)),
-            Err(RequestError::OutOfSequence | RequestError::NotFound(_)) => Err(VolumeError::HoldLost(name.to_owned())),
-            Err(error) => Err(error.into()),
-        }
+        is_end_acknowledged(name, self.update(name, self.version(name), change).await)
     }
 
     /// Ends the remaining holds. If that fails, it is retried in the background.
@@ -157,6 +162,15 @@ impl Holds {
                 self.held.insert(name, held);
             }
         }
+    }
+}
+
+/// Returns whether the write that ends the hold on `name` is acknowledged.
+fn is_end_acknowledged(name: &str, result: Result<WriteReceipt, RequestError>) -> Result<bool, VolumeError> {
+    match result {
+        Ok(receipt) => Ok(!is_pending(&receipt)),
+        Err(RequestError::OutOfSequence | RequestError::NotFound(_)) => Err(VolumeError::HoldLost(name.to_owned())),
+        Err(error) => Err(error.into()),
     }
 }
 

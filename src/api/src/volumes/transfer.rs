@@ -286,10 +286,8 @@ impl Transfer {
             () = reports.closed() => return Err(VolumeError::Cancelled),
         }
         let Endpoint { node, host, .. } = &self.destination;
-        for PlannedCopy { name, .. } in &self.copies {
-            if !holds.end(name, VolumeChange::Bind(*node)).await? {
-                return Err(VolumeError::BindPending { volume: name.clone(), host: host.clone() });
-            }
+        if !holds.bind_all(*node).await? {
+            return Err(VolumeError::BindPending { volume: self.name.clone(), host: host.clone() });
         }
         for PlannedCopy { name, .. } in &self.copies {
             // If this fails, the destination commits the copy when the first task mounts it.

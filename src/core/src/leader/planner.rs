@@ -1,8 +1,8 @@
 //! Planning: runs the orchestrator and the address allocator, and turns their changes into writes.
 
 use super::garbage;
-use crate::cluster::{ClusterState, StoreExt};
 use crate::cluster::references::Resolver;
+use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use crate::planning::{self, addresses, node_infos};

@@ -89,7 +89,7 @@ pub fn validate(
         Request::RotateMetricsToken { salt } => nodes::rotate_metrics_token(salt, cluster),
         Request::SetTaskHistoryLimit { tasks } => nodes::set_task_history_limit(tasks, cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
-        Request::UpdateVolume { name, version, change } => placement::update_volume(name, version, change, cluster)?,
+        Request::UpdateVolumes { volumes, change } => placement::update_volumes(volumes, change, cluster)?,
         Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,
         Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
         Request::Recover => nodes::recover(cluster)?,

@@ -10,8 +10,18 @@ use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::volume::{VolumeBinding, VolumeHold, is_valid_volume_name};
 
-/// Validates a change of a volume's binding.
-pub fn update_volume(
+/// Validates the same change of several bindings. It is applied to all of them or to none.
+pub fn update_volumes(
+    volumes: Vec<(String, Option<Hlc>)>,
+    change: VolumeChange,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    let mut writes = volumes.into_iter().map(|(name, version)| update_volume(name, version, change, cluster));
+    let first = writes.next().ok_or(RequestError::InvalidVolumeName)??;
+    writes.try_fold(first, |all, write| Ok(all.with(write?.changes, Vec::new())))
+}
+
+fn update_volume(
     name: String,
     version: Option<Hlc>,
     change: VolumeChange,

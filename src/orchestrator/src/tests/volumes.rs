@@ -93,6 +93,31 @@ fn task_resumes_on_drained_node_when_coordinator_of_hold_restarts() {
 }
 
 #[test]
+fn pinned_task_resumes_after_failed_move_and_is_updated_by_repeated_move() {
+    let (mut harness, node) = database();
+    let original = harness.serving()[0].revision;
+    let target = *harness.nodes.keys().find(|other| **other != node).unwrap();
+    let pinned = json!({"Placement": {"Constraints": [format!("node.id=={target}")]}});
+    let revision = harness.deploy_spec(spec_with(1, with_volume("data", "1"), pinned));
+    harness.run_ticks(20);
+    for (destination, expected) in [(node, original), (node, original), (target, revision)] {
+        let boot_id = harness.nodes[&target].description.boot_id;
+        let hold = VolumeHold { node: target, boot_id, purpose: HoldPurpose::Move };
+        harness.placement.volumes.get_mut("data").unwrap().0.hold = Some(hold);
+        // The harness forbids stopping a serving task without a successor, which a hold must do.
+        let running = harness.status.values_mut().filter(|status| status.phase == TaskPhase::Running);
+        running.for_each(|status| status.phase = TaskPhase::Starting);
+        harness.run_ticks(50);
+        assert!(harness.serving().is_empty());
+        let (binding, is_committed) = harness.placement.volumes.get_mut("data").unwrap();
+        (binding.node, binding.hold, *is_committed) = (destination, None, false);
+        harness.run_ticks(100);
+        let serving: Vec<_> = harness.serving().iter().map(|task| (task.node, task.revision)).collect();
+        assert_eq!(serving, [(Some(destination), expected)]);
+    }
+}
+
+#[test]
 fn slots_with_own_volumes_are_spread_and_scaled_down_from_highest() {
     let spec = |replicas| spec_with(replicas, with_volume("data-{{.Task.Slot}}", "1"), json!({}));
     let mut harness = Harness::with_spec(3, spec(3));
