@@ -83,7 +83,9 @@ fn first_unmet_service_condition(
         let name = &service.name;
         let rollout = state.rollout(service.id).filter(|r| r.to == service.current);
         if let Some(rollout) = rollout.filter(|r| r.state.is_active() || r.state.is_paused()) {
-            return Some(("U4", format!("service {name}: {}: {}", rollout.state.as_str(), rollout.message)));
+            let failure = rollout.failed_task().and_then(|task| state.status(task));
+            let failure = failure.map(|status| format!(" ({status:?})")).unwrap_or_default();
+            return Some(("U4", format!("service {name}: {}: {}{failure}", rollout.state.as_str(), rollout.message)));
         }
         let effective = rollout.map_or(service.current, |r| r.target(service.rolled_back));
         let spec_of = |revision| state.spec_json(service.id, revision).map(spec::parse);
