@@ -68,7 +68,7 @@ impl ServiceReconciler<'_> {
             return check(node).map_err(PlacementError::FixedNode);
         }
         if let Some(binding) = self.binding_of(task).map_err(PlacementError::Unavailable)? {
-            if self.resumes_after_hold(task, binding.node) && scheduler.check_running_task(binding.node, spec).is_ok() {
+            if self.resumes_after_hold(task, binding.node) && scheduler.fits_new_task(binding.node, &request) {
                 return Ok(binding.node);
             }
             let unavailable = |problem| PlacementError::Unavailable(self.describe_unsuitable(binding, &problem));

@@ -47,6 +47,17 @@ pub fn run_filters(
     if let Some(reason) = allocation.not_ready_reason.filter(|_| !suspected) {
         return Some(FilterFailure::NotReady(reason));
     }
+    check_fit(allocation, usage, spec, reservation)
+        .or_else(|| suspected.then_some(FilterFailure::NotReady(NotReadyReason::Suspect)))
+}
+
+/// Runs the filters for a new task that do not depend on the node's liveness or availability.
+pub fn check_fit(
+    allocation: &NodeAllocation<'_>,
+    usage: &NodeUsage<'_>,
+    spec: &ServiceSpec,
+    reservation: &Reservation,
+) -> Option<FilterFailure> {
     check_placement(allocation.node, spec)
         .or_else(|| check_resources(allocation, usage, reservation))
         .or_else(|| {
@@ -57,7 +68,6 @@ pub fn run_filters(
                 .map(|port| FilterFailure::HostPort(*port))
         })
         .or_else(|| check_max_replicas(usage, spec))
-        .or_else(|| suspected.then_some(FilterFailure::NotReady(NotReadyReason::Suspect)))
 }
 
 /// Checks constraints and platform. They apply for a task's whole lifetime and do not depend on

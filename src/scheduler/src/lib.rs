@@ -167,6 +167,14 @@ impl<'a> Scheduler<'a> {
             .map_or(Ok(()), |failure| Err(failure.into_error(request.spec)))
     }
 
+    /// Returns whether `node` has room for a new task, even if it is drained, paused or down.
+    pub fn fits_new_task(&self, node: NodeId, request: &PlacementRequest<'_>) -> bool {
+        let Some(allocation) = self.allocation_index(node).map(|index| &self.allocations[index]) else { return false };
+        let service_reservations = self.by_service.get(&request.service).and_then(|by_node| by_node.get(&node));
+        let usage = allocation.usage_for(request, service_reservations);
+        filter::check_fit(allocation, &usage, request.spec, &Reservation::from_spec(request.spec)).is_none()
+    }
+
     /// Checks that a task with a reservation on `node` may stay there.
     ///
     /// Checks constraints, platform and resources, but not liveness or availability.

@@ -107,6 +107,8 @@ impl RebalanceChecker {
                 && fits_anywhere(core, &service.spec)
                 && service.running == service.desired
                 && service.rollout.as_ref().is_none_or(|rollout| !rollout.state.is_paused())
+                // An update that continues after failures keeps its failing tasks beside the old ones.
+                && tasks().filter(|task| task.desired.is_live()).count() == service.desired as usize
                 && used.len() == 1
                 && free.next().is_some()
         };

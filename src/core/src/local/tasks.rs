@@ -196,12 +196,12 @@ impl LocalTasks {
 
     /// Writes a local task's status again if it was deleted or overwritten. A leader deletes a
     /// status that it receives before the task's record. Another node may also have written a
-    /// status for a task that is not assigned to that node.
+    /// status for a task that is not assigned to that node. After a disk was restored, a status that
+    /// this node has forgotten can return from another node.
     pub fn restore_status(&mut self, id: TaskId, store: &Store) {
         if !is_injected(Bug::DeletedStatusNotRewritten)
-            && store.status(id).is_none_or(|status| status.node != self.me)
             && store.task(id).is_some_and(|t| t.node == Some(self.me))
-            && let Some(status) = self.worker.status(id)
+            && let Some(status) = self.worker.status(id).filter(|status| store.status(id) != Some(status))
         {
             self.unwritten_statuses.push(status.clone());
         }
