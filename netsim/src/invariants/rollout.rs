@@ -148,6 +148,11 @@ impl DisruptionBudgets {
     /// `running` (seed 201036).
     pub fn mark_not_replaced(&mut self, task: &Task) {
         self.disrupted.remove(&(task.service, task.slot));
+        self.record_removed_slot(task);
+    }
+
+    /// Records the removal of `task`'s slot, if the task's message reports one.
+    pub fn record_removed_slot(&mut self, task: &Task) {
         if SLOT_REMOVED_REASONS.contains(&task.message.as_str()) {
             self.in_removed_slot.extend(task.replaces.into_iter().chain([task.id]));
         }

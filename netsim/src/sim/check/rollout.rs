@@ -84,6 +84,8 @@ impl BudgetChecker {
     /// Exempts `task`, which the leader `n` has just written, from the budget if it is a cancelled
     /// replacement.
     pub fn record_cancelled_replacement(&mut self, nodes: &Nodes, n: usize, task: &Task) {
+        // A replacement that is between two attempts has no container to stop, so `check_stop` misses it.
+        self.budgets.record_removed_slot(task);
         let (Some(core), Some(old)) = (nodes[n].core.as_ref(), task.replaces) else { return };
         let runs = |id| core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
         let old_stays = core.inspect().store().task(old).is_some_and(|t| t.desired.is_live());
