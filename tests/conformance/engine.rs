@@ -210,7 +210,7 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
     }
 
     fn probe(&mut self, plan: &ContainerPlan, port: u16, within: Duration) -> Result<(), OpError> {
-        self.run(EngineOp::Probe { name: plan.name.clone(), port, timeout: within })
+        self.run(EngineOp::Probe { name: plan.name.clone(), ports: [port].into(), timeout: within })
     }
 
     /// Requests a fresh container list. The list must arrive before the operation's result.
@@ -321,8 +321,11 @@ pub fn operations_on_different_containers_run_concurrently(driver: &mut impl Eng
     let (image, closed_port) = (harness.images.ok.clone(), 1);
     let (slow, other) = (harness.plan(&image), harness.plan(&image));
     harness.pull_and_start(&slow);
-    let probe =
-        harness.submit(EngineOp::Probe { name: slow.name.clone(), port: closed_port, timeout: LONG_TIMEOUT * 4 });
+    let probe = harness.submit(EngineOp::Probe {
+        name: slow.name.clone(),
+        ports: [closed_port].into(),
+        timeout: LONG_TIMEOUT * 4,
+    });
     let create = harness.submit(EngineOp::Create(Box::new(other.clone())));
     let first = loop {
         if let Some((op, result)) = harness.step() {
@@ -346,13 +349,17 @@ pub fn operations_on_different_containers_run_concurrently(driver: &mut impl Eng
     harness.remove(&other).unwrap();
 }
 
-/// A probe of a closed port ends at its timeout.
+/// A probe reports the closed ports at its timeout, or as soon as another port is open.
 pub fn probe_of_closed_port_times_out(driver: &mut impl EngineDriver) {
     let mut harness = Harness::new(driver);
     let plan = harness.plan(&harness.images.ok.clone());
     harness.pull_and_start(&plan);
     let error = harness.probe(&plan, 1, Duration::from_millis(300)).unwrap_err();
-    assert!(matches!(&error, OpError::TimedOut(message) if message.contains("port 1 ")), "{error:?}");
+    assert_eq!(error, OpError::PortsClosed([1].into()));
+    for timeout in [LONG_TIMEOUT * 4, Duration::ZERO] {
+        let result = harness.run(EngineOp::Probe { name: plan.name.clone(), ports: [1, PORT].into(), timeout });
+        assert_eq!(result, Err(OpError::PortsClosed([1].into())));
+    }
     harness.remove(&plan).unwrap();
     assert!(matches!(harness.probe(&plan, PORT, LONG_TIMEOUT), Err(OpError::Refused(_))));
 }

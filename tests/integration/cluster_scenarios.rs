@@ -10,6 +10,7 @@ use crate::support::{free_port, wait_until};
 use anyhow::ensure;
 use peer_core::Core;
 use peer_core::io::{Request, RequestError, WriteReceipt};
+use peer_core::view::TaskView;
 use peer_demo::DemoCluster;
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ServiceId, TaskId};
@@ -140,9 +141,13 @@ impl TestCluster {
 
     /// Starts one client per node. Each sends requests in a loop until the load is stopped.
     fn start_load(&self, nodes: &[usize]) -> Load {
+        self.start_load_on(self.port, nodes)
+    }
+
+    fn start_load_on(&self, port: u16, nodes: &[usize]) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let clients = nodes.iter().map(|node| {
-            let (ip, port, stop) = (self.demo.configs[*node].publish_on, self.port, stop.clone());
+            let (ip, stop) = (self.demo.configs[*node].publish_on, stop.clone());
             tokio::spawn(async move {
                 let mut response_counts: BTreeMap<String, u32> = BTreeMap::new();
                 while !stop.load(Ordering::Relaxed) {
@@ -252,6 +257,53 @@ async fn service_survives_scale_update_rollback_and_drain() {
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
     let response_counts = load.finish().await;
     assert_eq!(response_counts.keys().map(String::as_str).collect::<Vec<_>>(), ["greeter 2"], "{response_counts:?}");
+    cluster.demo.shutdown().await;
+}
+
+/// The first port never opens, and the third opens a second after the container starts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn service_survives_update_with_closed_and_late_ports() {
+    let cluster = TestCluster::start(2).await;
+    let (closed_port, late_port, ip) = (free_port(), free_port(), cluster.demo.configs[1].publish_on);
+    let dir = tempfile::tempdir().unwrap();
+    let peer = |args: &str| {
+        let mut command = crate::support::cli::peer(dir.path());
+        command.socket(&cluster.demo.socket(0)).words(args);
+        command
+    };
+    let ports = format!("--publish {closed_port}:4000 --publish {}:5000", cluster.port);
+    let create = format!("service create --name web --replicas 2 --env LATE_PORT=6000 {ports} demo/greeter:1");
+    peer(&create).run().await.expect_success();
+    assert_eq!(get(ip, cluster.port).await.unwrap(), "greeter 1");
+    wait_for_output(&mut peer("service ps web"), |text| text.matches("port 4000 is closed").count() == 2).await;
+
+    let tasks = peer("service ps -q web").run().await.expect_success();
+    peer(&format!("service update --detach --publish-add {late_port}:6000 web")).run().await.expect_success();
+    for node in 0..2 {
+        let is_open =
+            |task: &TaskView| task.status.as_ref().is_some_and(|status| status.open_ports == Some([5000, 6000].into()));
+        cluster.wait_until(node, "the added port is open", move |core| core.query().tasks().iter().all(is_open)).await;
+    }
+    wait_until("the added port is served", async || get(ip, late_port).await).await;
+    assert_eq!(peer("service ps -q web").run().await.expect_success(), tasks, "no task was replaced");
+
+    let loads = [cluster.start_load(&[1]), cluster.start_load_on(late_port, &[1])];
+    peer("service update --detach --image demo/greeter:2 web").run().await.expect_success();
+    // The last old task stops only when the first new task serves the late port.
+    cluster
+        .wait_until(1, "the update is complete", |core| {
+            let tasks = core.query().tasks();
+            let has_late_port = |task: &TaskView| {
+                task.status.as_ref().and_then(|s| s.open_ports.as_ref()).is_some_and(|open| open.contains(&6000))
+            };
+            assert!(tasks.iter().any(|task| task.task.desired.is_live() && has_late_port(task)), "{tasks:#?}");
+            tasks.iter().filter(|task| task.up_to_date && has_late_port(task)).count() == 2 && tasks.len() == 4
+        })
+        .await;
+    for load in loads {
+        let response_counts = load.finish().await;
+        assert_eq!(response_counts.keys().collect::<Vec<_>>(), ["greeter 1", "greeter 2"], "{response_counts:?}");
+    }
     cluster.demo.shutdown().await;
 }
 

@@ -251,7 +251,7 @@ impl<E: Engine> EngineFixture<E> {
     }
 
     async fn probe(&self, plan: &ContainerPlan, port: u16, within: Duration) -> Result<(), OpError> {
-        self.run(EngineOp::Probe { name: plan.name.clone(), port, timeout: within }).await
+        self.run(EngineOp::Probe { name: plan.name.clone(), ports: [port].into(), timeout: within }).await
     }
 
     async fn list(&self) -> Vec<ObservedContainer> {

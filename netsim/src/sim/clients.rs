@@ -170,7 +170,8 @@ impl Clients {
         let node = &mut nodes[target];
         let admitted = from == target || node.mesh.table.local_targets.contains_key(&(task, (Protocol::Tcp, port)));
         let serving = node.engine.containers.iter_mut().find(|(_, c)| c.plan.task == task && c.is_running());
-        let Some((name, container)) = serving.filter(|(_, c)| admitted && c.accepts_at <= now && !c.stopping) else {
+        let Some((name, container)) = serving.filter(|(_, c)| admitted && c.opens_at(port) <= now && !c.stopping)
+        else {
             let reason = if admitted { "refused the connection" } else { "is not in its node's route table" };
             self.refuse(ctx, id, MS, format!("task {task} on n{target} {reason}"));
             return;

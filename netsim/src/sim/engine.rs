@@ -30,6 +30,13 @@ const CHANGE_DEBOUNCE_US: u64 = 25 * MS;
 const HANG_TIMEOUT_US: u64 = 8 * SECOND;
 /// A port on which no simulated image listens.
 const CLOSED_PORT: u16 = 1;
+/// The target of a service's second port.
+pub const SECOND_PORT: u16 = 81;
+/// How long after its first port a `-late` container opens its second.
+const LATE_PORT_DELAY_US: u64 = 8 * SECOND;
+/// How long a `-sick` container without a health check runs. It is shorter than
+/// [`peer_model::limits::PORT_WAIT`], so the task fails without having been ready.
+const SICK_LIFETIME_US: u64 = 55 * SECOND;
 
 /// The behaviour of a simulated image. The suffix of the image name selects it, as in `app:3-sick`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +45,15 @@ pub enum ImageBehavior {
     Healthy,
     /// `-bad`: exits soon after it starts.
     Crashing,
-    /// `-sick`: runs, but never becomes healthy or accepts connections.
+    /// `-sick`: runs, but never becomes healthy or accepts connections. Without a health check, it
+    /// exits after almost a minute if it has a published port.
     NeverReady,
+    /// `-late`: opens its second port seconds after its first.
+    LateSecondPort,
+    /// `-half`: never opens its second port.
+    ClosedSecondPort,
+    /// `-deaf`: runs, but opens no port.
+    ClosedPorts,
     /// `-slow`: takes seconds to accept connections.
     SlowStart,
     /// `-stubborn`: ignores SIGTERM.
@@ -54,6 +68,9 @@ impl ImageBehavior {
         match image.rsplit_once('-').map(|(_, suffix)| suffix) {
             Some("bad") => ImageBehavior::Crashing,
             Some("sick") => ImageBehavior::NeverReady,
+            Some("late") => ImageBehavior::LateSecondPort,
+            Some("half") => ImageBehavior::ClosedSecondPort,
+            Some("deaf") => ImageBehavior::ClosedPorts,
             Some("slow") => ImageBehavior::SlowStart,
             Some("stubborn") => ImageBehavior::IgnoresSigterm,
             Some("missing") => ImageBehavior::Missing,
@@ -92,6 +109,17 @@ impl Container {
     /// Returns whether the container is running.
     pub fn is_running(&self) -> bool {
         matches!(self.state, ContainerState::Running { .. })
+    }
+
+    /// Returns the true time from which `port` accepts connections, or `u64::MAX` for never.
+    pub fn opens_at(&self, port: u16) -> u64 {
+        match (self.behavior, port) {
+            (_, CLOSED_PORT) | (ImageBehavior::ClosedPorts, _) | (ImageBehavior::ClosedSecondPort, SECOND_PORT) => {
+                u64::MAX
+            }
+            (ImageBehavior::LateSecondPort, SECOND_PORT) => self.accepts_at.saturating_add(LATE_PORT_DELAY_US),
+            _ => self.accepts_at,
+        }
     }
 
     /// Returns the name of the container's volume. A simulated container has at most one.
@@ -194,7 +222,7 @@ pub struct Engine {
     pub replies_lost_until: u64,
     /// Change events are lost until this time, so only the periodic list shows changes.
     pub events_lost_until: u64,
-    /// Number of operations submitted, excluding lists.
+    /// Number of operations submitted, excluding lists and probes, which change nothing.
     pub operations: u64,
 }
 
@@ -275,7 +303,7 @@ impl Engine {
     /// `not_before` or later.
     pub fn submit(&mut self, ctx: &mut Context, host: Host<'_>, op: OpId, operation: EngineOp, not_before: u64) {
         let (now, generation, mean) = (ctx.now, host.generation, self.mean_latency_us);
-        self.operations += u64::from(!matches!(operation, EngineOp::List));
+        self.operations += u64::from(!matches!(operation, EngineOp::List | EngineOp::Probe { .. }));
         if !self.reported_up {
             let result = Err(OpError::Unreachable("no such engine".to_owned()));
             host.notify(ctx, EngineEvent::Done { op, result });
@@ -497,12 +525,11 @@ impl Engine {
                 host.schedule_in(ctx, duration, EngineSimEvent::Exits { name: name.clone(), start_count, code });
                 Some(duration + MS)
             }
-            EngineOp::Probe { name, port, timeout } => {
+            EngineOp::Probe { name, ports, timeout } => {
                 let container = self.containers.get(name)?;
                 let opens = match container.state {
                     ContainerState::Exited { .. } => return None,
-                    ContainerState::Running { .. } if *port != CLOSED_PORT => container.accepts_at,
-                    ContainerState::Running { .. } | ContainerState::Created => u64::MAX,
+                    _ => ports.iter().map(|port| container.opens_at(*port)).min()?,
                 };
                 let until = opens.min(pending.submitted_at + timeout.as_micros() as u64);
                 (until > now).then(|| until - now)
@@ -577,11 +604,15 @@ impl Engine {
                 }
                 Ok(())
             }
-            EngineOp::Probe { name, port, .. } => match self.containers.get(name).map(|c| (&c.state, c.accepts_at)) {
+            EngineOp::Probe { name, ports, .. } => match self.containers.get(name) {
                 None => refused(format!("No such container: {name}")),
-                Some((ContainerState::Exited { code, .. }, _)) => refused(format!("the container exited with {code}")),
-                Some((ContainerState::Running { .. }, opened)) if opened <= now && *port != CLOSED_PORT => Ok(()),
-                Some(_) => Err(OpError::TimedOut(format!("port {port} accepted no connection"))),
+                Some(Container { state: ContainerState::Exited { code, .. }, .. }) => {
+                    refused(format!("the container exited with {code}"))
+                }
+                Some(c) => {
+                    let closed: BTreeSet<u16> = ports.iter().copied().filter(|port| c.opens_at(*port) > now).collect();
+                    if closed.is_empty() { Ok(()) } else { Err(OpError::PortsClosed(closed)) }
+                }
             },
             EngineOp::List => {
                 let snapshot = self.snapshot();
@@ -649,6 +680,9 @@ impl Engine {
             let healthy = behavior != ImageBehavior::NeverReady;
             let at = if healthy { ready.max(now + interval) } else { now + interval * u64::from(check.retries.max(1)) };
             host.schedule_at(ctx, at, EngineSimEvent::Health { name: name.to_owned(), start_count, healthy });
+        } else if behavior == ImageBehavior::NeverReady && published {
+            let exit = EngineSimEvent::Exits { name: name.to_owned(), start_count, code: 1 };
+            host.schedule_in(ctx, SICK_LIFETIME_US, exit);
         }
         self.schedule_snapshot(ctx, host, false);
         Ok(())

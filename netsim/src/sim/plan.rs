@@ -241,6 +241,9 @@ pub struct ServiceParams {
     pub replicas: Option<u64>,
     /// Port published on the routing mesh, or 0 for none.
     pub port: u16,
+    /// A second port on the routing mesh, with another target, or 0 for none.
+    #[serde(default, skip_serializing_if = "is_no_port")]
+    pub second_port: u16,
     /// Whether the container has a health check.
     pub health_check: bool,
     /// Whether updates and rollbacks use start-first instead of stop-first.
@@ -295,6 +298,7 @@ impl ServiceParams {
             monitor_ms: 500,
             restart_delay_ms: 1_000,
             reserve_milli_cpus: 0,
+            second_port: 0,
             host_port: 0,
             excluded_node: None,
             stop_after_disconnect_s: 0,

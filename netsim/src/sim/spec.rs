@@ -1,5 +1,6 @@
 //! Builds and edits Docker `ServiceSpec` JSON for the simulated operators.
 
+use super::engine::SECOND_PORT;
 use super::plan::{Change, NetworkAttachment, NetworkParams, ServiceParams};
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
 use serde_json::{Value, json};
@@ -34,9 +35,10 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
         spec["UpdateConfig"] = update;
         spec["RollbackConfig"] = rollback;
     }
-    let port = |number: u16, mode: &str| json!({"Protocol": "tcp", "TargetPort": 80, "PublishedPort": number, "PublishMode": mode});
-    let ports = [(params.port, "ingress"), (params.host_port, "host")];
-    let ports: Vec<Value> = ports.iter().filter(|(n, _)| *n != 0).map(|(n, mode)| port(*n, mode)).collect();
+    let port = |(number, target, mode): (u16, u16, &str)| json!({"Protocol": "tcp", "TargetPort": target, "PublishedPort": number, "PublishMode": mode});
+    let ports =
+        [(params.second_port, SECOND_PORT, "ingress"), (params.port, 80, "ingress"), (params.host_port, 80, "host")];
+    let ports: Vec<Value> = ports.into_iter().filter(|(number, ..)| *number != 0).map(port).collect();
     if !ports.is_empty() {
         spec["EndpointSpec"] = json!({"Mode": "vip", "Ports": ports});
     }
@@ -108,6 +110,7 @@ mod tests {
             image: "app:1".into(),
             replicas: Some(3),
             port: 8080,
+            second_port: 8081,
             health_check: true,
             start_first: true,
             parallelism: 2,

@@ -19,7 +19,7 @@
 //! either changes the run of every seed, so that a saved plan may no longer reproduce its bug.
 
 use super::check::convergence::ConvergenceChecker;
-use super::check::mesh::check_not_emptied;
+use super::check::mesh::{check_not_emptied, check_ports_open};
 use super::clients::Clients;
 use super::clock::{MS, SECOND};
 use super::cluster::Cluster;
@@ -146,6 +146,7 @@ impl World {
             SimEvent::WriteFailed { node, id, .. } => cluster.fail_write(ctx, node, id),
             SimEvent::Mesh { node, event: MeshSimEvent::Apply(version, table), .. } => {
                 check_not_emptied(ctx, nodes, net, node, &table);
+                check_ports_open(ctx, nodes, node, &table);
                 nodes[node].mesh.apply(ctx, version, table);
                 clients.retry_waiting(ctx, nodes, node);
             }

@@ -2,7 +2,7 @@
 
 use netsim::sim::exemptions::Exemption;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
-use netsim::sim::plan::{Fault, Op, Plan, PlannedFault, PlannedOp, ServiceParams};
+use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, PlannedOp, ServiceParams};
 use netsim::sim::run::{TraceLevel, run};
 use netsim::sim::scale::cluster::BenchCluster;
 use netsim::sim::trace::TimelineEvent;
@@ -126,6 +126,45 @@ fn either_of_two_nodes_serves_within_ten_seconds_of_losing_the_other() {
         let secs = started_at_us.unwrap() as f64 / 1e6 - FAILS_AT_S as f64;
         println!("seed {seed}: n{survivor} started a replica after {secs:.1} s");
         assert!((0.0..9.0).contains(&secs), "seed {seed}, survivor {survivor}: {secs} s");
+    }
+}
+
+const UPDATE_AT_S: u64 = 90;
+
+/// Returns a plan in which a service with two ports and three replicas is updated under load.
+fn two_port_update(seed: u64, profile: Profile, suffix: &str) -> Plan {
+    let mut plan = generate_plan(seed, profile, RunSize { nodes: 3, secs: 150 });
+    let (service, image) = ("web".to_owned(), format!("app:1-{suffix}"));
+    let spec = ServiceParams { image, second_port: 8_001, start_first: seed > 2, ..ServiceParams::plain(3, 8_000) };
+    let update = Op::Update { service: service.clone(), change: Change::Image(format!("app:2-{suffix}")) };
+    let ops = [(4_000, Op::Create { service, spec }), (UPDATE_AT_S * 1_000, update)];
+    plan.ops = ops.map(|(at_ms, op)| PlannedOp { at_ms, node: 0, retry_after_ms: None, op }).into();
+    (plan.conditions.engine_latency_us, plan.conditions.client_interval_ms) = (10_000, 100);
+    plan.conditions.rebalance_delay_s = None;
+    plan
+}
+
+#[test]
+fn update_waits_for_late_port_but_not_for_closed_port() {
+    for (suffix, expected_secs) in [("late", 16..40), ("half", 0..16), ("deaf", 0..16)] {
+        for seed in 1..5 {
+            let outcome = run(&two_port_update(seed, Profile::Calm, suffix), TraceLevel::Events);
+            assert_eq!(outcome.violation, None, "{suffix}, seed {seed}");
+            let starts = outcome.trace.marks.iter().filter_map(|(at_us, event)| {
+                matches!(event, TimelineEvent::Container { running: true, .. }).then_some(at_us / 1_000_000)
+            });
+            let starts: Vec<u64> = starts.collect();
+            assert_eq!(starts.len(), 6, "{suffix}, seed {seed}: no task is restarted: {starts:?}");
+            assert!(expected_secs.contains(&(starts[5] - UPDATE_AT_S)), "{suffix}, seed {seed}: {starts:?}");
+        }
+    }
+}
+
+#[test]
+fn invariants_hold_with_late_and_closed_ports_and_faults() {
+    for (seed, suffix) in (1..5).flat_map(|seed| ["late", "half", "deaf"].map(|suffix| (seed, suffix))) {
+        let outcome = run(&two_port_update(seed, Profile::Swarm, suffix), TraceLevel::Off);
+        assert_eq!(outcome.violation, None, "{suffix}, seed {seed}");
     }
 }
 

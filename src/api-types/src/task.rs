@@ -75,6 +75,9 @@ pub struct TaskStatus {
     pub container_status: Option<ContainerStatus>,
     /// The ports that the task publishes in host mode.
     pub port_status: PortStatus,
+    /// The running task's published TCP ports that have accepted no connection, by target port.
+    #[serde(rename = "PeerClosedPorts", skip_serializing_if = "Vec::is_empty")]
+    pub closed_ports: Vec<u16>,
     /// Fields that this type does not declare.
     #[serde(flatten)]
     pub extra: Map<String, Value>,

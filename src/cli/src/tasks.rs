@@ -108,7 +108,13 @@ fn row(task: &Task, name: String, node: String, no_trunc: bool, now: Timestamp) 
 }
 
 fn error_cell(task: &Task, no_trunc: bool) -> String {
-    let message = task_error::shorten(&task.status.err, if no_trunc { usize::MAX } else { MAX_ERROR_CHARS });
+    let error = match &task.status.closed_ports[..] {
+        _ if !task.status.err.is_empty() => task.status.err.clone(),
+        [] => String::new(),
+        [port] => format!("port {port} is closed"),
+        ports => format!("ports {} are closed", ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ")),
+    };
+    let message = task_error::shorten(&error, if no_trunc { usize::MAX } else { MAX_ERROR_CHARS });
     if message.is_empty() { message } else { format!("\"{message}\"") }
 }
 

@@ -631,6 +631,7 @@ impl Core {
             Key::Service(id) => {
                 routes.service_changed(id);
                 leader.schedule_plan([id]);
+                local.service_changed(id, store, specs, outbox, now);
                 if store.volumes().next().is_some() {
                     local.volumes_changed(store, specs, outbox, now);
                 }

@@ -25,7 +25,7 @@
 //! - **List**: one query for all containers of an owner, or the result of that query.
 //! - **Change notification**: a signal from the driver that a container may have changed. The
 //!   notification contains no details.
-//! - **Probe**: repeated TCP connection attempts to a container's port. A **ping** checks the
+//! - **Probe**: repeated TCP connection attempts to a container's ports. A **ping** checks the
 //!   engine itself.
 //! - **Refused**: the engine responded with an error. In contrast, an **unreachable** engine did
 //!   not respond, so the outcome of the operation is unknown.

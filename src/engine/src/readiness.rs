@@ -1,9 +1,10 @@
 //! TCP readiness probe for containers that have no health check.
 
 use super::refused;
+use futures_util::future::join_all;
 use peer_model::engine::OpError;
+use std::collections::BTreeSet;
 use std::future::Future;
-use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -25,45 +26,42 @@ pub(super) enum ProbeTarget {
     Failed(String),
 }
 
-/// Waits up to `max_wait` for the container to accept a connection on `port`. `inspect` returns the
-/// container's current state.
-pub(super) async fn probe<F, L>(port: u16, max_wait: Duration, mut inspect: F) -> Result<(), OpError>
+/// Waits up to `max_wait` for the container to accept a connection on one of `ports`. `inspect`
+/// returns the container's current state.
+///
+/// Returns [`OpError::PortsClosed`] unless all ports are open.
+pub(super) async fn probe<F, L>(ports: &BTreeSet<u16>, max_wait: Duration, mut inspect: F) -> Result<(), OpError>
 where
     F: FnMut() -> L + Send,
     L: Future<Output = Result<ProbeTarget, OpError>> + Send,
 {
     let deadline = Instant::now() + max_wait;
     let mut backoff = INITIAL_BACKOFF;
-    let mut last_error = "the container has not started".to_owned();
     loop {
         match inspect().await? {
             ProbeTarget::Failed(reason) => return Err(refused(reason)),
+            ProbeTarget::NotStarted if Instant::now() >= deadline => return Err(OpError::PortsClosed(ports.clone())),
             ProbeTarget::NotStarted => sleep(backoff).await,
             ProbeTarget::Running(ip) => {
                 for _ in 0..ATTEMPTS_PER_INSPECTION {
-                    match try_connect(ip, port).await {
-                        Ok(()) => return Ok(()),
-                        Err(error) => last_error = error.to_string(),
+                    let results = join_all(ports.iter().map(|port| closed_port(ip, *port))).await;
+                    let closed: BTreeSet<u16> = results.into_iter().flatten().collect();
+                    if closed.is_empty() {
+                        return Ok(());
                     }
-                    if Instant::now() >= deadline {
-                        break;
+                    if closed.len() < ports.len() || Instant::now() >= deadline {
+                        return Err(OpError::PortsClosed(closed));
                     }
                     sleep(backoff).await;
                 }
             }
         }
-        if Instant::now() >= deadline {
-            return Err(OpError::TimedOut(format!(
-                "port {port} accepted no connection within {max_wait:?}: {last_error}"
-            )));
-        }
         backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
-async fn try_connect(ip: IpAddr, port: u16) -> io::Result<()> {
-    match timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await {
-        Ok(result) => result.map(drop),
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out")),
-    }
+/// Returns `port` if it accepts no connection.
+async fn closed_port(ip: IpAddr, port: u16) -> Option<u16> {
+    let is_open = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await, Ok(Ok(_)));
+    (!is_open).then_some(port)
 }

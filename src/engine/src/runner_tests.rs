@@ -342,7 +342,7 @@ async fn operation_timeout_on_hung_engine_reports_unreachable() {
 async fn probe_timeout_is_not_reported_as_unreachable() {
     let mut harness = Harness::new();
     harness.expect_up().await;
-    let probe = EngineOp::Probe { name: "a".to_owned(), port: 1, timeout: Duration::from_secs(1) };
+    let probe = EngineOp::Probe { name: "a".to_owned(), ports: [1].into(), timeout: Duration::from_secs(1) };
     harness.handle.submit(OpId(1), probe);
     assert_eq!(harness.wait_for_result(1).await, Err(OpError::TimedOut("the port accepted no connection".to_owned())));
 }

@@ -249,6 +249,6 @@ async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T, O
 fn outage_reason(error: OpError) -> String {
     match error {
         OpError::Unreachable(reason) => reason,
-        OpError::Refused(_) | OpError::Busy(_) | OpError::TimedOut(_) => error.to_string(),
+        OpError::Refused(_) | OpError::Busy(_) | OpError::TimedOut(_) | OpError::PortsClosed(_) => error.to_string(),
     }
 }

@@ -7,7 +7,7 @@ use crate::object::{ResolvedFile, ResolvedNetwork};
 use crate::spec::template::TemplateContext;
 use crate::spec::{PublishedPort, TaskSpec};
 use crate::time::WallTime;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,13 +73,14 @@ pub enum EngineOp {
         /// Container name.
         name: String,
     },
-    /// Waits until the container accepts a TCP connection.
+    /// Waits until the container accepts a TCP connection on one of the ports. Succeeds if it does
+    /// so on all of them, and returns [`OpError::PortsClosed`] otherwise.
     Probe {
         /// Container name.
         name: String,
-        /// Container port to connect to.
-        port: u16,
-        /// The operation fails after this time.
+        /// Container ports to connect to.
+        ports: BTreeSet<u16>,
+        /// How long to wait. Each port is tried at least once.
         timeout: Duration,
     },
     /// Lists all containers of the [`ContainerOwner`] in an [`EngineEvent::Observed`].
@@ -135,6 +136,9 @@ pub enum OpError {
     /// The operation exceeded its timeout.
     #[error("timed out: {0}")]
     TimedOut(String),
+    /// These ports of a probe accepted no connection. The probe's other ports are open.
+    #[error("closed ports: {0:?}")]
+    PortsClosed(BTreeSet<u16>),
 }
 
 /// An event that the engine driver reports to the worker.

@@ -48,6 +48,11 @@ pub const MAX_PORTS: usize = 12_000;
 pub const MAX_PROXIED_RANGE: usize = 256;
 /// Maximum number of one service's ports, where a range counts as one port.
 pub const MAX_SERVICE_PORTS: usize = 1_024;
+/// Maximum number of a task's ports that the readiness probe tests.
+pub const MAX_PROBED_PORTS: usize = 32;
+/// The readiness probe skips a run of more consecutive target ports than this. Applications open
+/// such ports on demand, as FTP does, and a probe would take the connection that they wait for.
+pub const MAX_PROBED_RUN: usize = 4;
 /// Maximum number of ingress ports in the cluster, where a range counts as one port. The kernel's
 /// time to load the rules grows quadratically: 0.25 s for 1,024 ports, and 4 s for 4,096.
 pub const MAX_CLUSTER_PORTS: usize = 2_048;
@@ -125,6 +130,9 @@ pub const LAST_REPLICA_DRAIN_GRACE: Duration = Duration::from_secs(3);
 /// A task fails if it is not running this long after it was started. Pulling the image does not
 /// count.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a running container without a health check may take to open its ports. After that, its
+/// task is reported as running although they are closed.
+pub const PORT_WAIT: Duration = Duration::from_secs(60);
 /// Timeout for creating a container. It is long because the engine copies the image's files into
 /// each new volume.
 pub const CREATE_TIMEOUT: Duration = Duration::from_secs(10 * 60);

@@ -12,6 +12,7 @@ use crate::record::RevisionId;
 use crate::time::WallTime;
 use peer_api_types::TaskState;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The position in a service that a task fills.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -190,6 +191,11 @@ pub struct TaskStatus {
     pub retry_at: Option<WallTime>,
     /// True if the task has ended and the restart policy allows no further attempt.
     pub will_not_restart: bool,
+    /// The TCP ports on which the current attempt has accepted a connection. `None` if its ports are
+    /// not probed, because it has a health check or is not running yet.
+    pub open_ports: Option<BTreeSet<u16>>,
+    /// The published TCP ports that were probed and have accepted no connection so far.
+    pub closed_ports: BTreeSet<u16>,
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
@@ -234,6 +240,8 @@ impl TaskStatus {
             past_attempts: Vec::new(),
             retry_at: None,
             will_not_restart: false,
+            open_ports: None,
+            closed_ports: BTreeSet::new(),
         }
     }
 

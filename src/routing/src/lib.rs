@@ -2,7 +2,9 @@
 //!
 //! Invariants (see ARCHITECTURE.md):
 //!
-//! - A task receives new connections only while it should run and is observed running.
+//! - A task receives new connections only while it should run and is ready. Without a health check,
+//!   each probed port is ready once it has accepted a connection. Every other port is ready when the
+//!   task is observed running.
 //! - A task that must stop leaves the table before it is stopped.
 //! - A replica on a suspected node is used only if no replica on a healthier node exists. Suspicion
 //!   alone never leaves a port without backends.
@@ -12,7 +14,7 @@
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
-use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort, group_ports};
+use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort, group_ports, probed_ports};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,6 +142,8 @@ pub struct Endpoint {
     pub liveness: Liveness,
     /// The result of [`is_routable`].
     pub routable: bool,
+    /// The result of [`open_ports`].
+    pub open_ports: Option<BTreeSet<u16>>,
     /// The container's IP address, if the task is local and its container is running.
     pub local_ip: Option<IpAddr>,
     /// The task's address on the ingress network, if both its node and the local node can use it.
@@ -151,6 +155,13 @@ pub struct Endpoint {
 pub fn is_routable(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> bool {
     let is_running = |s: &TaskStatus| s.task == task.id && task.node == Some(s.node) && s.phase == TaskPhase::Running;
     task.desired.is_live() && status.is_some_and(is_running) && node != Liveness::Down
+}
+
+/// Returns the probed ports on which the task may receive new connections, which it can do while it
+/// is still starting. Returns `None` if [`is_routable`] decides for all ports.
+pub fn open_ports(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> Option<BTreeSet<u16>> {
+    let status = status.filter(|s| s.task == task.id && task.node == Some(s.node) && !s.has_ended())?;
+    status.open_ports.clone().filter(|_| task.desired.is_live() && node != Liveness::Down)
 }
 
 /// Maintains a node's [`RouteTable`] incrementally.
@@ -363,6 +374,7 @@ impl Router {
             published.options.iter().filter(has_custom_options).map(|(port, options)| (*port, *options)).collect();
         let mut routes =
             ServiceRoutes { created: published.created, ports, ranges, options, ..ServiceRoutes::default() };
+        let probed = probed_ports(published.ports);
         for endpoint in endpoints {
             let local_ip = (endpoint.node == self.me).then_some(endpoint.local_ip).flatten();
             for (port, last) in &routed {
@@ -373,7 +385,10 @@ impl Router {
                     routes.ingress_targets.extend(ingress_addr.map(|from| ((port.protocol, from), addr)));
                     routes.ingress_ranges.extend(ingress_addr.map(|from| (port.protocol, from)).zip(*last));
                 }
-                if let Some(address) = backend_address(&endpoint, self.me).filter(|_| endpoint.routable) {
+                let is_probed = port.protocol == Protocol::Tcp && probed.contains(&port.target);
+                let open_ports = endpoint.open_ports.as_ref().filter(|_| is_probed);
+                let is_ready = open_ports.map_or(endpoint.routable, |open| open.contains(&port.target));
+                if let Some(address) = backend_address(&endpoint, self.me).filter(|_| is_ready) {
                     let backend = Backend { task: endpoint.task, node: endpoint.node, target: port.target, address };
                     let backends = routes.ports.entry((port.protocol, port.published)).or_default();
                     backends.push((endpoint.liveness, backend));
@@ -432,6 +447,7 @@ mod tests {
             node_addr: SocketAddr::from(([10, 0, 0, node_number as u8], 2377)),
             liveness: Liveness::Alive,
             routable: true,
+            open_ports: None,
             local_ip: (node(node_number) == ME).then_some(IpAddr::from([172, 17, 0, task as u8])),
             ingress_ip: None,
         }
@@ -629,6 +645,23 @@ mod tests {
     }
 
     #[test]
+    fn probed_port_routes_to_tasks_that_opened_it_and_other_ports_to_running_tasks() {
+        let probed = |task, routable, open: &[u16]| Endpoint {
+            routable,
+            open_ports: Some(open.iter().copied().collect()),
+            ..endpoint(task, 2)
+        };
+        let endpoints = [probed(1, true, &[]), probed(2, true, &[8080]), probed(3, false, &[8443]), endpoint(4, 2)];
+        let mut ports = range(100, 110);
+        ports.extend([port(80, 8080), port(443, 8443), PublishedPort { protocol: Protocol::Udp, ..port(80, 8080) }]);
+        let table = table_for(&ports, &endpoints);
+        assert_eq!(backend_tasks(&table, 80), [2, 4]);
+        assert_eq!(backend_tasks(&table, 443), [3, 4]);
+        assert_eq!(backend_tasks(&table, 105), [1, 2, 4]);
+        assert_eq!(table.ports[&(Protocol::Udp, 80)].len(), 3);
+    }
+
+    #[test]
     fn port_without_routable_replicas_stays_open() {
         let starting = Endpoint { routable: false, ..endpoint(1, 2) };
         assert_eq!(backend_tasks(&build(&[starting]), 80), [0u128; 0]);
@@ -676,6 +709,14 @@ mod tests {
         }
         let routable = |task: &Task, status: &TaskStatus| is_routable(task, Some(status), Liveness::Alive);
         assert!(!is_routable(&assigned, None, Liveness::Alive));
+        let has_open_port = |desired, phase, liveness| {
+            let status = TaskStatus { phase, open_ports: Some([80].into()), ..running.clone() };
+            open_ports(&Task { desired, ..assigned.clone() }, Some(&status), liveness).is_some()
+        };
+        assert!(has_open_port(DesiredState::Running, TaskPhase::Starting, Liveness::Alive));
+        assert!(!has_open_port(DesiredState::Shutdown, TaskPhase::Running, Liveness::Alive));
+        assert!(!has_open_port(DesiredState::Running, TaskPhase::Failed, Liveness::Alive));
+        assert!(!has_open_port(DesiredState::Running, TaskPhase::Running, Liveness::Down));
         assert!(!routable(&Task { desired: DesiredState::Shutdown, ..assigned.clone() }, &running));
         assert!(!routable(&assigned, &TaskStatus { phase: TaskPhase::Starting, ..running.clone() }));
         assert!(!routable(&assigned, &TaskStatus { phase: TaskPhase::Failed, ..running.clone() }));

@@ -14,8 +14,6 @@ use std::time::Duration;
 /// Delay before a failed container removal is retried.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay before a failed readiness probe is retried.
-const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The type of an engine operation. `Remove` carries the container's name.
@@ -65,6 +63,7 @@ impl TaskMachine {
         let Some(pending) = self.pending_op.take() else { return };
         self.last_op_finished_at = Some(ctx.now.mono);
         match result {
+            result if pending.kind == OpKind::Probe => self.handle_probe_result(result, ctx),
             Ok(()) => self.handle_op_success(pending.kind, ctx),
             Err(error) => self.handle_op_failure(pending.kind, error, ctx),
         }
@@ -82,7 +81,6 @@ impl TaskMachine {
                 self.step = Step::Prepared;
             }
             (OpKind::Start, Step::Start) => self.enter_starting(ctx),
-            (OpKind::Probe, Step::Probe { .. }) => self.enter_serve(ctx),
             (OpKind::Stop, _) => {
                 (self.attempt.stopped, self.attempt.stopped_at_listing) = (true, Some(ctx.listing_count))
             }
@@ -117,11 +115,6 @@ impl TaskMachine {
             (OpKind::Start, OpError::Refused(reason)) => {
                 self.attempt.maybe_started = false;
                 self.reject(&reason, ctx);
-            }
-            (OpKind::Probe, OpError::Refused(_) | OpError::TimedOut(_)) => {
-                // The container may have exited. Wait for a listing before reporting anything.
-                self.await_listing_after = Some(ctx.listing_count);
-                self.backoff_until = Some(ctx.now.mono + PROBE_RETRY_DELAY);
             }
             (kind, error) => self.retry_with_backoff(&kind, &error, ctx),
         }

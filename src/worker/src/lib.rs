@@ -22,7 +22,7 @@
 //! `state_machine` drives one task, with `attempt`, `restart` and `stop` for the stages of its
 //! lifecycle. `engine_ops` tracks engine operations, and `status` reports the results. `adopt`
 //! takes over existing containers. `container_config` and `named_resources` prepare new ones.
-//! `fencing` implements at-most-once tasks.
+//! `readiness` probes their ports. `fencing` implements at-most-once tasks.
 
 mod adopt;
 mod attempt;
@@ -30,12 +30,15 @@ mod container_config;
 mod engine_ops;
 mod fencing;
 mod named_resources;
+mod readiness;
 mod restart;
 mod state_machine;
 mod status;
 mod stop;
 #[cfg(test)]
 mod tests;
+
+pub use readiness::ReadinessPorts;
 
 use container_config::LocalNode;
 use named_resources::NamedResources;
@@ -78,6 +81,8 @@ pub struct Assignment {
     /// Whether the service currently publishes ports through the routing mesh. The task's own
     /// revision may differ.
     pub ingress: bool,
+    /// The ports to probe if the container has no health check.
+    pub readiness: ReadinessPorts,
     /// The secrets and configs to provide to the container.
     pub files: Vec<ResolvedFile>,
     /// The networks to attach the container to.

@@ -11,8 +11,8 @@ use super::{Assignment, TaskContext};
 use peer_model::engine::*;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::limits::{PULL_TIMEOUT, START_TIMEOUT};
-use peer_model::spec::{Protocol, ServiceSpec};
+use peer_model::limits::{PORT_WAIT, PULL_TIMEOUT, START_TIMEOUT};
+use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, Now};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,13 +24,6 @@ const START_OP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of the create operation, which is slow if a volume must be populated. When the operation
 /// is repeated, the engine driver waits for the container that is still being created.
 const CREATE_OP_TIMEOUT: Duration = Duration::from_secs(120);
-/// Extra time, beyond a probe's own timeout, before its response counts as lost.
-const PROBE_SLACK: Duration = Duration::from_secs(5);
-/// Maximum duration of one probe, so that a lost response does not use up the attempt's start
-/// timeout.
-const MAX_PROBE_DURATION: Duration = Duration::from_secs(20);
-/// Duration of the first probe. After it, the status shows that the task is waiting for its port.
-const FIRST_PROBE_DURATION: Duration = Duration::from_secs(2);
 /// Interval between listings while a started container has not been observed in the expected state.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay before the first of those listings.
@@ -56,8 +49,8 @@ pub(super) enum Step {
     Start,
     /// Started, and waiting to be observed running, and healthy if it has a health check.
     Starting { deadline: MonoTime, awaiting_health: bool },
-    /// Running, and waiting for its port to accept connections.
-    Probe { deadline: MonoTime, port: u16 },
+    /// Running, and waiting for its ports to accept connections.
+    Probe { deadline: MonoTime },
     /// Running and ready for traffic.
     Serve,
     /// Stopping: waiting until no node routes new connections to the task.
@@ -108,6 +101,12 @@ pub(super) struct AttemptState {
     pub ended_during_outage: bool,
     /// The attempt was stopped because its permit expired.
     pub fenced: bool,
+    /// The ports of the latest probe.
+    pub tried_ports: BTreeSet<u16>,
+    /// Those ports are not probed again before this time.
+    pub next_probe_at: Option<MonoTime>,
+    /// The latest delay between two probes.
+    pub probe_interval: Duration,
 }
 
 /// The state machine of one task.
@@ -192,7 +191,7 @@ impl TaskMachine {
     }
 
     /// Applies an updated assignment.
-    pub fn reassign(&mut self, new: Assignment) {
+    pub fn reassign(&mut self, mut new: Assignment) {
         if self.marked_for_removal {
             // A later leader has reassigned a task that an earlier leader removed. Finish the
             // cleanup, then start again.
@@ -203,11 +202,12 @@ impl TaskMachine {
         // The desired state only advances. A delayed older record must not move it backward.
         let desired = assignment.task.desired.max(new.task.desired);
         let task = peer_model::task::Task { desired, ..new.task };
+        new.readiness.keep_served(&assignment.readiness);
         if new.spec.is_some() {
             *assignment = Assignment { task, ..new };
         } else {
             // Keep the spec together with the files and networks that it refers to.
-            (assignment.task, assignment.ingress) = (task, new.ingress);
+            (assignment.task, assignment.ingress, assignment.readiness) = (task, new.ingress, new.readiness);
         }
     }
 
@@ -298,9 +298,8 @@ impl TaskMachine {
         self.backoff_until = None;
         self.failed_tries = 0;
         match &mut self.step {
-            Step::Starting { deadline, .. } | Step::Probe { deadline, .. } => {
-                *deadline = (*deadline).max(now.mono + START_TIMEOUT)
-            }
+            Step::Starting { deadline, .. } => *deadline = (*deadline).max(now.mono + START_TIMEOUT),
+            Step::Probe { deadline } => *deadline = now.mono + PORT_WAIT,
             _ => {}
         }
     }
@@ -369,7 +368,7 @@ impl TaskMachine {
     fn compute_next_timer(&self, ctx: &TaskContext<'_>) -> Option<MonoTime> {
         let (step_deadline, next_poll_at) = match self.step {
             Step::Starting { deadline, .. } => (Some(deadline), Some(self.next_poll_at)),
-            Step::Probe { deadline, .. } | Step::Deregister { deadline } | Step::Drain { deadline } => {
+            Step::Probe { deadline } | Step::Deregister { deadline } | Step::Drain { deadline } => {
                 (Some(deadline), None)
             }
             _ => (None, None),
@@ -383,6 +382,7 @@ impl TaskMachine {
             next_poll_at,
             self.permit_expiry,
             self.predecessor_deadline,
+            self.attempt.next_probe_at,
         ];
         times.into_iter().flatten().chain(self.stale_containers.values().copied()).filter(|at| *at > ctx.now.mono).min()
     }
@@ -403,7 +403,7 @@ impl TaskMachine {
             Step::Prepared => self.step_prepared(ctx),
             Step::Start => self.step_start(ctx),
             Step::Starting { deadline, awaiting_health } => self.step_starting(deadline, awaiting_health, ctx),
-            Step::Probe { deadline, port } => self.step_probe(deadline, port, ctx),
+            Step::Probe { deadline } => self.step_probe(deadline, ctx),
             Step::Serve => self.step_serve(ctx),
             Step::Deregister { deadline } => self.step_deregister(deadline, ctx),
             Step::Drain { deadline } => self.step_drain(deadline, ctx),
@@ -567,54 +567,6 @@ impl TaskMachine {
         self.spec().map_or(START_TIMEOUT, |spec| spec.health_timeout().max(START_TIMEOUT))
     }
 
-    /// Starts the readiness probe for a container without a health check. Its first published TCP
-    /// port must accept a connection before it serves.
-    fn enter_probe(&mut self, ctx: &mut TaskContext<'_>) {
-        let spec = self.spec();
-        let ports = spec.iter().flat_map(|spec| &spec.ports);
-        match ports.into_iter().find(|p| p.protocol == Protocol::Tcp).map(|p| p.target) {
-            None => self.enter_serve(ctx),
-            Some(port) => {
-                self.step = Step::Probe { deadline: ctx.now.mono + START_TIMEOUT, port };
-            }
-        }
-    }
-
-    fn step_probe(&mut self, deadline: MonoTime, port: u16, ctx: &mut TaskContext<'_>) -> bool {
-        match self.current_container(ctx.containers).map(|c| c.state.clone()) {
-            Some(ContainerState::Exited { code, error, .. }) => {
-                self.handle_exit(code, &error, ctx);
-                return true;
-            }
-            Some(ContainerState::Running { health: Health::Unhealthy }) => {
-                self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
-                return true;
-            }
-            _ => {}
-        }
-        if !self.can_send_op(ctx) {
-            return false;
-        }
-        if ctx.now.mono >= deadline {
-            let reason = format!(
-                "port {port} did not accept a connection within {} s (add a health check with a start period to allow more time)",
-                START_TIMEOUT.as_secs()
-            );
-            self.end_attempt(TaskPhase::Failed, &reason, ctx);
-            return true;
-        }
-        let Some(name) = self.container_name(ctx).filter(|_| self.backoff_until.is_none()) else { return false };
-        let remaining = deadline.since(ctx.now.mono);
-        let is_first_probe = remaining >= START_TIMEOUT;
-        if !is_first_probe {
-            self.record_container(ctx);
-            self.status.message = format!("waiting for port {port}");
-        }
-        let timeout = remaining.min(if is_first_probe { FIRST_PROBE_DURATION } else { MAX_PROBE_DURATION });
-        self.send_op(OpKind::Probe, EngineOp::Probe { name, port, timeout }, timeout + PROBE_SLACK, ctx);
-        false
-    }
-
     pub(super) fn enter_serve(&mut self, ctx: &mut TaskContext<'_>) {
         self.step = Step::Serve;
         let named_resources = self.current_container(ctx.containers).map_or("", |container| &container.named_resources);
@@ -625,20 +577,24 @@ impl TaskMachine {
     }
 
     fn step_serve(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if self.end_attempt_if_container_failed(ctx) {
+            return true;
+        }
+        self.record_container(ctx);
+        self.remove_stale_container(ctx);
+        self.probe_closed_ports(ctx);
+        false
+    }
+
+    /// Ends the attempt and returns `true` if its container has exited or is unhealthy.
+    pub(super) fn end_attempt_if_container_failed(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         match self.current_container(ctx.containers).map(|c| c.state.clone()) {
-            Some(ContainerState::Exited { code, error, .. }) => {
-                self.handle_exit(code, &error, ctx);
-                true
-            }
+            Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(code, &error, ctx),
             Some(ContainerState::Running { health: Health::Unhealthy }) => {
                 self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
-                true
             }
-            _ => {
-                self.record_container(ctx);
-                self.remove_stale_container(ctx);
-                false
-            }
+            _ => return false,
         }
+        true
     }
 }

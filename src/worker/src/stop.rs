@@ -35,7 +35,8 @@ impl TaskMachine {
                     self.finish_stop(ctx);
                 }
             }
-            Step::Serve if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) => {
+            _ if self.may_be_routed_to() && !is_injected(Bug::StopBeforeDeregister) => {
+                self.abandon_pull_or_probe();
                 ctx.outbox.queue.push_back(Output::Deregister(self.id));
                 self.step = Step::Deregister { deadline: ctx.now.mono + DEREGISTER_TIMEOUT };
             }
@@ -50,6 +51,9 @@ impl TaskMachine {
 
     /// Returns true if a published port, a virtual IP or a DNS name can lead to the task.
     fn may_be_routed_to(&self) -> bool {
+        if self.step != Step::Serve && !self.has_open_port() {
+            return false;
+        }
         let in_spec = self.spec().is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));
         // Without an assignment the ports are unknown, so assume that the task is published.
         in_spec || self.assignment.as_ref().is_none_or(|a| a.ingress || !a.task.addresses.is_empty())

@@ -61,7 +61,7 @@ pub fn unconverged_service(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'st
         if let Some(unexplained) = tasks.iter().find(|t| t.node.is_none() && t.message.is_empty()) {
             return Some(("reason", format!("task {:?} has no node and no reason", unexplained.id)));
         }
-        let serving = tasks.iter().filter(|t| serves(nodes, now, t.id)).count();
+        let serving = tasks.iter().filter(|t| serves(nodes, now, t.id, None)).count();
         let expected = match service.spec.mode {
             Mode::Replicated(replicas) => {
                 if eligible > 0 {
@@ -162,9 +162,9 @@ fn describe_tasks(nodes: &Nodes, core: &Core, service: ServiceId) -> Vec<String>
     tasks.map(describe).collect()
 }
 
-fn serves(nodes: &Nodes, now: u64, task: TaskId) -> bool {
+fn serves(nodes: &Nodes, now: u64, task: TaskId, port: Option<u16>) -> bool {
     let mut containers = nodes.iter().flat_map(|n| n.engine.containers.values());
-    containers.any(|c| c.plan.task == task && c.serves(now))
+    containers.any(|c| c.plan.task == task && c.serves(now) && port.is_none_or(|port| c.opens_at(port) <= now))
 }
 
 /// Describes a replica that is still on a drained node although it could run elsewhere (D3).
@@ -212,10 +212,10 @@ pub fn stale_route(nodes: &Nodes, now: u64, core: &Core) -> Option<(&'static str
         }
         let is_on_running_node =
             |t: &&Task| t.node.and_then(|n| nodes.index_of(n)).is_some_and(|n| nodes[n].core.is_some());
-        let serving: BTreeSet<TaskId> =
-            service_tasks().filter(is_on_running_node).map(|t| t.id).filter(|t| serves(nodes, now, *t)).collect();
         let ingress = service.service.ports.iter().filter(|p| p.mode == PublishMode::Ingress);
         for port in ingress.filter(|p| p.protocol == Protocol::Tcp) {
+            let tasks = service_tasks().filter(is_on_running_node).map(|t| t.id);
+            let serving: BTreeSet<TaskId> = tasks.filter(|t| serves(nodes, now, *t, Some(port.target))).collect();
             for (n, _) in nodes.running_cores() {
                 let table = nodes[n].mesh.table.ports.get(&(port.protocol, port.published));
                 let routed: BTreeSet<TaskId> = table.into_iter().flat_map(|b| b.iter()).map(|b| b.task).collect();

@@ -3,11 +3,13 @@
 //! - E1: a planned stop fails no request. Every node stops routing to a task before the task gets
 //!   SIGTERM.
 //! - E4: a port never loses all its backends while one of them is serving and reachable.
+//! - E5: without a health check, a port is routed only to a task that has opened it.
 
 use crate::sim::clock::SECOND;
 use crate::sim::context::Context;
 use crate::sim::net::Net;
 use crate::sim::node::Nodes;
+use peer_model::engine::{ContainerState, Health};
 use peer_model::task::{Task, TaskPhase};
 use peer_routing::{Backend, RouteTable};
 
@@ -52,6 +54,24 @@ pub fn check_not_emptied(ctx: &mut Context, nodes: &Nodes, net: &Net, n: usize, 
     }
 }
 
+/// Checks E5 before node `n` applies the route table `next`.
+///
+/// A route can outlive the attempt that opened the port, so only first attempts are checked.
+pub fn check_ports_open(ctx: &mut Context, nodes: &Nodes, n: usize, next: &RouteTable) {
+    let is_closed = |backend: &&Backend| {
+        let mut containers =
+            nodes.index_of(backend.node).into_iter().flat_map(|o| nodes[o].engine.running(backend.task));
+        containers.any(|c| {
+            (c.plan.attempt, c.start_count) == (0, 1)
+                && c.state == ContainerState::Running { health: Health::None }
+                && c.opens_at(backend.target) > ctx.now
+        })
+    };
+    if let Some(Backend { task, target, .. }) = next.ports.values().flat_map(|b| b.iter()).find(is_closed) {
+        ctx.report_violation("E5", || format!("n{n} routes to port {target} of {task:?}, which is closed"));
+    }
+}
+
 fn is_usable_backend(ctx: &Context, nodes: &Nodes, net: &Net, n: usize, backend: &Backend) -> bool {
     let Some(o) = nodes.index_of(backend.node) else { return false };
     let is_warmed_up = |n: usize| {
@@ -66,7 +86,9 @@ fn is_usable_backend(ctx: &Context, nodes: &Nodes, net: &Net, n: usize, backend:
             && core.inspect().store().task(backend.task).is_some_and(|t| t.desired.is_live())
             && core.inspect().store().status(backend.task).is_some_and(|s| s.phase == TaskPhase::Running)
     });
-    reachable && known_running && nodes[o].engine.running(backend.task).any(|c| c.serves(ctx.now))
+    reachable
+        && known_running
+        && nodes[o].engine.running(backend.task).any(|c| c.serves(ctx.now) && c.opens_at(backend.target) <= ctx.now)
 }
 
 /// Checks E1 for a client request that failed.

@@ -239,6 +239,7 @@ fn random_service_params(rng: &mut Rng, port: u16) -> ServiceParams {
         monitor_ms: *rng.pick(&[0, 1_000, 5_000]).unwrap_or(&1_000),
         restart_delay_ms: *rng.pick(&[500, 5_000]).unwrap_or(&500),
         reserve_milli_cpus: *rng.pick(&[0, 0, 0, 0, 250, 1_500]).unwrap_or(&0),
+        second_port: 0,
         host_port: if rng.permille(80) { port + 1_000 } else { 0 },
         excluded_node: if rng.permille(100) { Some(format!("n{}", rng.below(4))) } else { None },
         stop_after_disconnect_s: 0,
@@ -270,6 +271,7 @@ fn add_at_most_once_service(plan: &mut Plan) {
     let service = "once".to_owned();
     let spec = ServiceParams {
         start_first: false,
+        second_port: 0,
         host_port: 0,
         stop_after_disconnect_s: *rng.pick(&[10, 10, 20]).unwrap_or(&10),
         replicas: Some(rng.between(1, 3)),

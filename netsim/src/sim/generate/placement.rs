@@ -15,6 +15,7 @@ pub fn add_volumes(plan: &mut Plan) {
     let name = |slot: &str| if slots == 1 { "data".to_owned() } else { format!("data-{slot}") };
     let spec = ServiceParams {
         replicas: Some(slots),
+        second_port: 0,
         host_port: 0,
         volume: Some(name("{{.Task.Slot}}")),
         ..random_service_params(&mut rng, 8_200)

@@ -163,6 +163,7 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
     TaskStatus {
         message: message.to_owned(),
         port_status: PortStatus { ports: host_ports(view, status.phase) },
+        closed_ports: status.closed_ports.iter().copied().filter(|_| status.phase == TaskPhase::Running).collect(),
         ..plain_status(status.since, status.phase, error, container)
     }
 }

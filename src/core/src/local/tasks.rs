@@ -6,15 +6,15 @@ use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_model::engine::ContainerOwner;
-use peer_model::ids::{ClusterId, NodeId, ObjectId, TaskId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, RevisionId, Term, Value};
-use peer_model::spec::PublishMode;
-use peer_model::task::TaskStatus;
+use peer_model::spec::{PublishMode, PublishedPort};
+use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
-use peer_worker::{Assignment, Worker};
+use peer_worker::{Assignment, ReadinessPorts, Worker};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -115,8 +115,11 @@ impl LocalTasks {
             (None, Some(spec)) => spec.name.clone(),
             (None, None) => String::new(),
         };
-        let published = store.service(task.service).map(|s| s.ports.as_slice()).unwrap_or_default();
-        let ingress = published.iter().any(|p| p.mode == PublishMode::Ingress);
+        let published = store.service(task.service).map(|s| s.ports.as_slice());
+        let ingress = published.unwrap_or_default().iter().any(|p| p.mode == PublishMode::Ingress);
+        // The task's record can arrive before the service's.
+        let ports = published.or(spec.as_ref().map(|spec| spec.ports.as_slice())).unwrap_or_default();
+        let readiness = readiness_ports(&task, ports, store);
         let stored_status = store.status(id).filter(|s| s.node == self.me).cloned();
         // A stopping task no longer needs its secrets, configs and networks.
         let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
@@ -132,6 +135,7 @@ impl LocalTasks {
             spec,
             auth,
             ingress,
+            readiness,
             files,
             networks,
             volumes,
@@ -139,6 +143,23 @@ impl LocalTasks {
             stored_status,
         };
         self.worker.assign(assignment, now);
+    }
+
+    /// Updates the tasks of a service, because its ports can change without replacing them.
+    pub fn service_changed(
+        &mut self,
+        service: ServiceId,
+        store: &Store,
+        specs: &mut SpecCache,
+        outbox: &mut Outbox,
+        now: Now,
+    ) {
+        if store.service(service).is_none() {
+            return;
+        }
+        for task in store.tasks_on(self.me).filter(|task| task.service == service && task.desired.is_live()) {
+            self.assign(task.id, store, specs, outbox, now);
+        }
     }
 
     /// Updates the tasks of a revision after its record was written or deleted.
@@ -237,4 +258,17 @@ impl LocalTasks {
             store.write(changes, Term::ZERO, now);
         }
     }
+}
+
+/// Returns the ports that decide whether `task` is ready.
+fn readiness_ports(task: &Task, ports: &[PublishedPort], store: &Store) -> ReadinessPorts {
+    // Reading the other tasks is expensive, and only a task that has yet to start needs them.
+    let will_start = task.desired.is_live() && store.status_of(task).is_none_or(|s| s.phase != TaskPhase::Running);
+    let is_other = |other: &&Task| {
+        other.service == task.service
+            && other.id != task.id
+            && (other.desired.is_live() || task.replaces == Some(other.id))
+    };
+    let others = store.tasks().take_while(|_| will_start).filter(is_other);
+    ReadinessPorts::new(ports, others.filter_map(|other| store.status_of(other)))
 }

@@ -17,7 +17,7 @@ use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
 use peer_model::service::Service;
-use peer_model::spec::{PortOptions, PublishedPort};
+use peer_model::spec::{PortOptions, Protocol, PublishedPort};
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
@@ -44,8 +44,8 @@ pub struct Routes {
     network: Option<NetworkRoutes>,
     me: NodeId,
     router: Router,
-    /// The tasks that can appear in the table: all local tasks, and remote tasks that are routable.
-    /// Changes to other tasks do not affect the table.
+    /// The tasks that can appear in the table: all local tasks, and remote tasks that are routable
+    /// on some port. Changes to other tasks do not affect the table.
     tasks: BTreeSet<(ServiceId, TaskId)>,
     service_of: BTreeMap<TaskId, ServiceId>,
     dirty: BTreeSet<ServiceId>,
@@ -97,7 +97,11 @@ impl Routes {
         }
         self.dirty.extend(old_service.filter(|service| self.tasks.remove(&(*service, id))));
         let Some(task) = task else { return };
-        if task.node == Some(self.me) || peer_routing::is_routable(task, store.status_of(task), Liveness::Alive) {
+        let status = store.status_of(task);
+        if task.node == Some(self.me)
+            || peer_routing::is_routable(task, status, Liveness::Alive)
+            || peer_routing::open_ports(task, status, Liveness::Alive).is_some_and(|open| !open.is_empty())
+        {
             self.tasks.insert((task.service, id));
             self.dirty.insert(task.service);
         }
@@ -336,6 +340,7 @@ impl Routes {
             node,
             node_addr: cluster.members.address(node)?,
             routable: peer_routing::is_routable(task, cluster.store.status_of(task), liveness),
+            open_ports: peer_routing::open_ports(task, cluster.store.status_of(task), liveness),
             liveness,
             local_ip: container.and_then(|c| c.address),
             ingress_ip: self.network.as_ref().and_then(|network| network.ingress_ip(task)),
@@ -382,8 +387,12 @@ impl Routes {
     fn is_last_backend(&self, task: TaskId, store: &Store) -> bool {
         let service = self.service_of(task).and_then(|service| store.service(service));
         let table = self.router.table();
-        let is_empty =
-            |p: &PublishedPort| table.ports.get(&(p.protocol, p.published)).is_some_and(|backends| backends.is_empty());
+        let was_closed = |p: &PublishedPort| {
+            p.protocol == Protocol::Tcp && store.status(task).is_some_and(|s| s.closed_ports.contains(&p.target))
+        };
+        let is_empty = |p: &PublishedPort| {
+            table.ports.get(&(p.protocol, p.published)).is_some_and(|backends| backends.is_empty()) && !was_closed(p)
+        };
         let virtual_ips = service.and_then(|service| store.virtual_ips(service.id));
         let virtual_ips = virtual_ips.iter().flat_map(|record| record.addresses.values());
         let mut targets = virtual_ips.filter_map(|ip| Some(&self.network_table()?.address(*ip)?.target));

@@ -5,7 +5,7 @@
 use super::scrape::Scrape;
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
 use peer_core::io::{Reply, RequestId};
-use peer_model::engine::{EngineEvent, EngineOp, OpId};
+use peer_model::engine::{EngineEvent, EngineOp, OpError, OpId};
 use peer_model::wire::message::traffic_category;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -86,7 +86,8 @@ impl MetricsRecorder {
         let labels = [("call", name)];
         self.calls.get_or_create(&labels).observe(since.elapsed().as_secs_f64());
         // A success creates the series too, so that the first error is visible as an increase.
-        self.call_errors.get_or_create(&labels).inc_by(u64::from(result.is_err()));
+        let failed = !matches!(result, Ok(()) | Err(OpError::PortsClosed(_)));
+        self.call_errors.get_or_create(&labels).inc_by(u64::from(failed));
     }
 
     /// Starts timing a write request.

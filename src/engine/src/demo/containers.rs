@@ -5,6 +5,7 @@ use super::log::ContainerLog;
 use super::{Host, Image, engine_down_error};
 use crate::volumes::{VolumeUser, named_mounts};
 use crate::{not_owned_error, refused};
+use futures_util::future::join;
 use peer_model::engine::{ContainerOwner, ContainerPlan, ContainerState, Health, ObservedContainer, OpError};
 use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::ids::TaskId;
@@ -23,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 const DEFAULT_PORT: u16 = 5000;
 /// How long `demo/greeter:bad` and `demo/job:1` run.
 const SHORT_LIFETIME: Duration = Duration::from_millis(50);
+/// How long after its start a container opens `$LATE_PORT`.
+const LATE_PORT_DELAY: Duration = Duration::from_secs(1);
 /// The default health check interval. Docker's 30 s is too slow for a demo.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 const DEFAULT_RETRIES: u32 = 3;
@@ -206,7 +209,7 @@ impl ContainerStore {
         });
         if started {
             store.notify_changed();
-            tokio::spawn(run_process(store.clone(), process, listeners, signal_rx, handle));
+            tokio::spawn(run_process(store.clone(), process, address, listeners, signal_rx, handle));
         }
         Ok(())
     }
@@ -381,6 +384,7 @@ struct ProcessConfig {
     name: String,
     image: Image,
     port: u16,
+    late_port: Option<u16>,
     host_ports: Vec<u16>,
     publish_on: IpAddr,
     greeting: String,
@@ -404,6 +408,7 @@ impl ProcessConfig {
             name: plan.name.clone(),
             image: container.image,
             port: env("PORT").and_then(|port| port.parse().ok()).or(target).unwrap_or(DEFAULT_PORT),
+            late_port: env("LATE_PORT").and_then(|port| port.parse().ok()),
             host_ports: plan.host_ports.iter().map(|port| port.published).filter(|port| *port != 0).collect(),
             publish_on: container.host.publish_on,
             greeting: format!("{hello} from greeter {version} (task {task} on {})\n", container.host.name),
@@ -420,6 +425,7 @@ impl ProcessConfig {
 async fn run_process(
     store: Arc<ContainerStore>,
     process: ProcessConfig,
+    address: IpAddr,
     listeners: Vec<TcpListener>,
     mut signals: watch::Receiver<SignalState>,
     handle: ProcessHandle,
@@ -430,13 +436,23 @@ async fn run_process(
             () = wait_for_signal(&mut signals, SignalState::Term) => SIGKILL_EXIT_CODE,
         }
     } else {
+        let late_server = serve_late_port(&process, address, signals.clone());
         tokio::select! {
-            code = serve(listeners, &process.greeting, signals) => code,
+            (code, ()) = join(serve(listeners, &process.greeting, signals), late_server) => code,
             never = check_health(&store, &process) => match never {},
         }
     };
     store.record_exit(&process.name, code);
     handle.exited.cancel();
+}
+
+/// Serves `$LATE_PORT` after its delay. The port stays closed if it cannot be bound.
+async fn serve_late_port(process: &ProcessConfig, address: IpAddr, mut signals: watch::Receiver<SignalState>) {
+    let Some(port) = process.late_port else { return };
+    let is_running = timeout(LATE_PORT_DELAY, wait_for_signal(&mut signals, SignalState::Term)).await.is_err();
+    if is_running && let Ok(listener) = TcpListener::bind((address, port)).await {
+        serve(vec![listener], &process.greeting, signals).await;
+    }
 }
 
 /// A simulated health check.

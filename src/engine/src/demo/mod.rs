@@ -8,7 +8,8 @@
 //! - `demo/job:1`: logs a greeting and exits with code 0.
 //!
 //! A container listens on `$PORT`, or on the target of its first host-mode port, or on 5000.
-//! `$GREETING` replaces the word "Hello".
+//! It also listens on `$LATE_PORT`, from one second after its start. `$GREETING` replaces the word
+//! "Hello".
 //!
 //! On Linux, each container has its own loopback address (127.77.x.y). Other systems have only
 //! 127.0.0.1, so a second container on the same port fails to start.
@@ -31,7 +32,7 @@ use peer_model::engine::{ContainerOwner, ContainerState, EngineInfo, EngineOp, O
 use peer_model::generic_resources;
 use peer_model::ids::TaskId;
 use peer_model::image::ImageRef;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,8 +131,14 @@ impl DemoEngine {
         self.store.set_reachability(if hung { Reachability::Hung } else { Reachability::Up });
     }
 
-    async fn probe(&self, owner: ContainerOwner, name: &str, port: u16, max_wait: Duration) -> Result<(), OpError> {
-        probe(port, max_wait, || async move {
+    async fn probe(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+        ports: &BTreeSet<u16>,
+        max_wait: Duration,
+    ) -> Result<(), OpError> {
+        probe(ports, max_wait, || async move {
             self.store.check_reachable().await?;
             let Some(container) = self.store.find(owner, name)? else {
                 return Ok(ProbeTarget::Failed(format!("No such container: {name}")));
@@ -193,7 +200,7 @@ impl Engine for DemoEngine {
                 sleep(REMOVE_LATENCY).await;
                 self.store.remove(owner, &name).await
             }
-            EngineOp::Probe { name, port, timeout: max_wait } => self.probe(owner, &name, port, max_wait).await,
+            EngineOp::Probe { name, ports, timeout: max_wait } => self.probe(owner, &name, &ports, max_wait).await,
             EngineOp::List => Ok(()),
         }?;
         // If the engine went down in the meantime, the operation took effect but the caller gets an

@@ -41,7 +41,7 @@ use futures_util::StreamExt;
 use peer_model::engine::{ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError};
 use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::limits::CREATE_TIMEOUT;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -331,8 +331,14 @@ impl DockerEngine {
         Ok(networks)
     }
 
-    async fn probe(&self, owner: ContainerOwner, name: &str, port: u16, max_wait: Duration) -> Result<(), OpError> {
-        probe(port, max_wait, || async move {
+    async fn probe(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+        ports: &BTreeSet<u16>,
+        max_wait: Duration,
+    ) -> Result<(), OpError> {
+        probe(ports, max_wait, || async move {
             let container = match self.find(owner, name).await? {
                 Some(container) => container,
                 None => return Ok(ProbeTarget::Failed(format!("No such container: {name}"))),
@@ -386,7 +392,7 @@ impl Engine for DockerEngine {
             EngineOp::Start { name } => self.start(owner, &name).await,
             EngineOp::Stop { name, signal, grace } => self.stop(owner, &name, signal.as_deref(), grace).await,
             EngineOp::Remove { name } => self.remove(owner, &name).await,
-            EngineOp::Probe { name, port, timeout: max_wait } => self.probe(owner, &name, port, max_wait).await,
+            EngineOp::Probe { name, ports, timeout: max_wait } => self.probe(owner, &name, &ports, max_wait).await,
             EngineOp::List => self.list(owner).await.map(drop),
         }
     }

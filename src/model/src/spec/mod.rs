@@ -29,7 +29,7 @@ pub use docker_socket::DOCKER_SOCKET_LABEL;
 pub use edit::{is_unnamed, with_image, with_name, with_replaced_file_refs, with_replicas};
 pub use parse::{SpecError, parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
-pub use port_groups::{PortGroup, group_ports};
+pub use port_groups::{PortGroup, group_ports, probed_ports};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
 pub use references::{HOST_NETWORK, target_path};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};

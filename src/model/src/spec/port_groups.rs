@@ -1,10 +1,11 @@
-//! Grouping of published ports into ranges.
+//! Grouping of published ports into ranges, and selection of the ports that are probed.
 //!
 //! Docker's API lists every port of a range separately. The routing mesh treats a long run of ports
 //! as one range, so that its cost does not depend on its length.
 
-use super::{PublishMode, PublishedPort};
-use crate::limits::MAX_PROXIED_RANGE;
+use super::{Protocol, PublishMode, PublishedPort};
+use crate::limits::{MAX_PROBED_PORTS, MAX_PROBED_RUN, MAX_PROXIED_RANGE};
+use std::collections::BTreeSet;
 
 /// One published port, or a range of more than [`MAX_PROXIED_RANGE`] consecutive ingress ports.
 ///
@@ -35,6 +36,18 @@ pub fn group_ports(ports: &[PublishedPort], has_options: impl Fn(&PublishedPort)
     singles.chain(ranges.iter().copied()).collect()
 }
 
+/// Returns the target ports that a task without a health check must open before they are routed.
+///
+/// These are the lowest [`MAX_PROBED_PORTS`] TCP ports outside of runs that are longer than
+/// [`MAX_PROBED_RUN`]. Every other port is routed while the task is running.
+pub fn probed_ports(ports: &[PublishedPort]) -> BTreeSet<u16> {
+    let mut targets: Vec<u16> = ports.iter().filter(|p| p.protocol == Protocol::Tcp).map(|p| p.target).collect();
+    targets.sort_unstable();
+    targets.dedup();
+    let short_runs = targets.chunk_by(|a, b| b - a == 1).filter(|run| run.len() <= MAX_PROBED_RUN);
+    short_runs.flatten().copied().take(MAX_PROBED_PORTS).collect()
+}
+
 impl PortGroup<'_> {
     fn contains(&self, port: &PublishedPort) -> bool {
         let numbers = self.first.published..=self.last.unwrap_or(self.first.published);
@@ -45,7 +58,6 @@ impl PortGroup<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::Protocol;
 
     fn port(number: u16) -> PublishedPort {
         let (name, mode) = (String::new(), PublishMode::Ingress);
@@ -55,6 +67,16 @@ mod tests {
     fn groups(ports: &[PublishedPort], with_options: u16) -> Vec<(u16, Option<u16>)> {
         let groups = group_ports(ports, |port| port.published == with_options);
         groups.iter().map(|group| (group.first.published, group.last)).collect()
+    }
+
+    #[test]
+    fn probed_ports_exclude_udp_and_long_runs_and_are_bounded() {
+        let tcp = |number| PublishedPort { protocol: Protocol::Tcp, ..port(number) };
+        let mut ports: Vec<_> = (21_100..21_105).chain(8_000..8_004).chain([21, 21]).map(tcp).collect();
+        ports.push(port(53));
+        assert_eq!(probed_ports(&ports), [21, 8_000, 8_001, 8_002, 8_003].into());
+        let scattered: Vec<_> = (1..500).map(|n| tcp(n * 2)).collect();
+        assert_eq!(probed_ports(&scattered).len(), MAX_PROBED_PORTS);
     }
 
     #[test]

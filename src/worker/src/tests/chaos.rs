@@ -65,7 +65,7 @@ fn apply_random_event(harness: &mut Harness, rng: &mut Rng) {
         12 if is_running => harness.engine.exit(&victim, rng.below(3) as i64, harness.mono),
         13 if is_running => harness.engine.set_health(&victim, Health::Unhealthy, harness.mono),
         14 => harness.engine.remove_externally(&victim, harness.mono),
-        15 => harness.engine.behaviour.accepts_connections = rng.next_bool(),
+        15 => harness.engine.behaviour.closed_ports = [80, 5000].into_iter().filter(|_| rng.next_bool()).collect(),
         16 => harness.engine.behaviour.create = if rng.next_bool() { Ok(()) } else { refusal() },
         17 => {
             harness.engine.behaviour.start =

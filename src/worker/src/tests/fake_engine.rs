@@ -13,8 +13,8 @@ pub(super) struct Behaviour {
     pub remove: Result<(), OpError>,
     /// The health that a container reports right after it starts.
     pub health: Health,
-    /// Whether container ports accept connections.
-    pub accepts_connections: bool,
+    /// The container ports that accept no connections.
+    pub closed_ports: BTreeSet<u16>,
     /// If set, containers exit with this code immediately after they start.
     pub exit_code: Option<i64>,
     /// If set, operations take effect but their responses are lost.
@@ -30,7 +30,7 @@ impl Default for Behaviour {
             stop: Ok(()),
             remove: Ok(()),
             health: Health::None,
-            accepts_connections: true,
+            closed_ports: BTreeSet::new(),
             exit_code: None,
             drop_responses: false,
         }
@@ -152,9 +152,9 @@ impl FakeEngine {
             std::mem::take(&mut self.pending).into_iter().partition(|p| p.finishes_at <= now);
         self.pending = rest;
         for mut p in due {
-            if let EngineOp::Probe { name, .. } = &p.operation {
+            if let EngineOp::Probe { name, ports, .. } = &p.operation {
                 let running = self.is_running(name);
-                if running && !self.behaviour.accepts_connections && now < p.probe_deadline {
+                if running && ports.is_subset(&self.behaviour.closed_ports) && now < p.probe_deadline {
                     p.finishes_at = (now + Duration::from_millis(500)).min(p.probe_deadline);
                     self.pending.push(p);
                     continue;
@@ -191,12 +191,12 @@ impl FakeEngine {
                 behaviour.remove?;
                 self.containers.remove(name);
             }
-            EngineOp::Probe { name, .. } => {
-                return match (self.is_running(name), behaviour.accepts_connections) {
-                    (true, true) => Ok(()),
-                    (true, false) => Err(OpError::Refused("connection refused".into())),
-                    (false, _) => Err(OpError::Refused("container is not running".into())),
-                };
+            EngineOp::Probe { name, .. } if !self.is_running(name) => {
+                return Err(OpError::Refused("container is not running".into()));
+            }
+            EngineOp::Probe { ports, .. } => {
+                let closed = ports & &behaviour.closed_ports;
+                return if closed.is_empty() { Ok(()) } else { Err(OpError::PortsClosed(closed)) };
             }
             EngineOp::List => {}
         }

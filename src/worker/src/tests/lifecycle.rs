@@ -142,33 +142,6 @@ fn task_of_another_node_is_ignored() {
 }
 
 #[test]
-fn task_serves_only_after_port_accepts_connections() {
-    let mut harness = Harness::new();
-    harness.engine.behaviour.accepts_connections = false;
-    harness.assign(assignment(1, DesiredState::Running, publishing(5000)));
-    harness.run(secs(20));
-    assert_eq!((harness.phase(1), harness.status(1).message.as_str()), (Starting, "waiting for port 5000"));
-    harness.engine.behaviour.accepts_connections = true;
-    harness.run(secs(1));
-    assert_eq!(harness.phase(1), Running);
-    assert_eq!(harness.op_names(), ["pull", "create", "start", "probe", "probe"]);
-}
-
-#[test]
-fn closed_port_fails_attempt_and_stops_container() {
-    let mut harness = Harness::new();
-    harness.engine.behaviour.accepts_connections = false;
-    harness.assign(assignment(1, DesiredState::Running, publishing(5000)));
-    harness.run(secs(62));
-    let status = harness.status(1);
-    assert_eq!(status.phase, Failed);
-    assert!(status.error.starts_with("port 5000 did not accept a connection within 60 s"), "{}", status.error);
-    assert_eq!(status.exit_code, Some(143), "the exit code is added once it is observed");
-    assert!(status.retry_at.is_some());
-    assert!(!harness.engine.is_running(&harness.container_name(1, 0)));
-}
-
-#[test]
 fn udp_only_task_is_not_probed() {
     let mut dns = publishing(53);
     dns.ports[0].protocol = Protocol::Udp;

@@ -5,6 +5,7 @@ mod failures;
 mod fake_engine;
 mod fencing;
 mod lifecycle;
+mod readiness;
 mod shutdown;
 
 use super::*;
@@ -81,6 +82,7 @@ pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> 
         },
         service_name: spec.name.clone(),
         ingress: spec.ports.iter().any(|p| p.mode == PublishMode::Ingress),
+        readiness: ReadinessPorts::new(&spec.ports, std::iter::empty()),
         spec: Some(Arc::new(spec)),
         auth: None,
         files: Vec::new(),
@@ -262,7 +264,11 @@ impl Harness {
         else {
             return;
         };
-        if assignment.ingress && self.stored_statuses[task].phase == TaskPhase::Running {
+        let is_routed = |status: &TaskStatus| match status.phase {
+            TaskPhase::Starting => status.open_ports.as_ref().is_some_and(|open| !open.is_empty()),
+            phase => phase == TaskPhase::Running,
+        };
+        if assignment.ingress && is_routed(&self.stored_statuses[task]) {
             let was_requested = |list: &[(MonoTime, TaskId)]| {
                 list.iter().any(|(at, requested_task)| requested_task == task && *at >= self.agent_started_at)
             };

@@ -1,0 +1,157 @@
+//! Tests of the readiness of containers without a health check.
+
+use super::*;
+use TaskPhase::{Running, Shutdown, Starting};
+
+fn publishing_all(ports: impl IntoIterator<Item = u16>) -> ServiceSpec {
+    ServiceSpec { ports: ports.into_iter().flat_map(|port| publishing(port).ports).collect(), ..spec() }
+}
+
+/// Returns the status of another task of the service.
+fn other(phase: TaskPhase, open: &[u16]) -> TaskStatus {
+    let open_ports = Some(open.iter().copied().collect());
+    TaskStatus { phase, open_ports, ..TaskStatus::new(task_id(2), LOCAL_NODE, WallTime(0)) }
+}
+
+fn assignment_beside(others: &[TaskStatus], desired: DesiredState, spec: ServiceSpec) -> Assignment {
+    Assignment { readiness: ReadinessPorts::new(&spec.ports, others.iter()), ..assignment(1, desired, spec) }
+}
+
+/// Starts task 1, which publishes the ports 4000 and 5000, and runs it for a second.
+fn start(closed: &[u16], others: &[TaskStatus]) -> Harness {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.closed_ports = closed.iter().copied().collect();
+    harness.assign(assignment_beside(others, DesiredState::Running, publishing_all([4000, 5000])));
+    harness.run(secs(1));
+    harness
+}
+
+/// Returns the phase, the open ports and the closed ports of task 1.
+fn state(harness: &Harness) -> (TaskPhase, Vec<u16>, Vec<u16>) {
+    let status = harness.status(1);
+    assert_eq!(status.attempt, 0);
+    (status.phase, status.open_ports.iter().flatten().copied().collect(), status.closed_ports.iter().copied().collect())
+}
+
+#[test]
+fn first_task_runs_once_any_port_is_open() {
+    for (open, closed) in [(4000, 5000), (5000, 4000)] {
+        let mut harness = start(&[4000, 5000], &[]);
+        harness.run(secs(20));
+        assert_eq!((harness.phase(1), harness.status(1).message.as_str()), (Starting, "waiting for port 4000, 5000"));
+        harness.engine.behaviour.closed_ports.remove(&open);
+        harness.run(secs(1));
+        assert_eq!(state(&harness), (Running, vec![open], vec![closed]));
+    }
+}
+
+#[test]
+fn task_with_only_closed_ports_runs_after_the_wait_and_never_fails() {
+    let mut harness = start(&[4000, 5000], &[]);
+    harness.run(secs(58));
+    assert_eq!(harness.phase(1), Starting);
+    harness.run(secs(2));
+    assert_eq!(state(&harness), (Running, vec![], vec![4000, 5000]));
+    let (statuses, ops) = (harness.statuses.len(), harness.ops.len());
+    harness.run(secs(600));
+    assert_eq!(harness.statuses.len(), statuses, "probes of closed ports write nothing");
+    assert!(harness.ops.len() - ops < 130, "{} operations", harness.ops.len() - ops);
+}
+
+#[test]
+fn port_that_opens_minutes_later_is_reported_also_after_agent_restart() {
+    let mut harness = start(&[4000], &[]);
+    harness.run(secs(300));
+    harness.restart_agent();
+    harness.run(secs(300));
+    assert_eq!(state(&harness), (Running, vec![5000], vec![4000]));
+    harness.engine.behaviour.closed_ports.clear();
+    harness.run(secs(6));
+    assert_eq!(state(&harness), (Running, vec![4000, 5000], vec![]));
+    let ops = harness.ops.len();
+    harness.run(secs(60));
+    assert_eq!(harness.ops.len(), ops, "open ports are not probed again");
+}
+
+#[test]
+fn task_waits_for_ports_that_other_tasks_serve() {
+    let with_health_check = TaskStatus { open_ports: None, ..other(Running, &[]) };
+    for old in [other(Running, &[4000, 5000]), other(Shutdown, &[4000, 5000]), with_health_check] {
+        let mut harness = start(&[4000], &[old]);
+        harness.run(secs(30));
+        assert_eq!(state(&harness), (Starting, vec![5000], vec![4000]));
+        assert_eq!(harness.status(1).message, "waiting for port 4000");
+        harness.engine.behaviour.closed_ports.clear();
+        harness.run(secs(1));
+        assert_eq!(state(&harness), (Running, vec![4000, 5000], vec![]));
+    }
+}
+
+#[test]
+fn wait_for_served_port_is_bounded() {
+    let mut harness = start(&[4000], &[other(Running, &[4000, 5000])]);
+    harness.run(secs(60));
+    assert_eq!(state(&harness), (Running, vec![5000], vec![4000]));
+}
+
+#[test]
+fn ports_that_are_closed_in_running_tasks_cause_no_wait() {
+    assert_eq!(state(&start(&[4000], &[other(Running, &[5000])])), (Running, vec![5000], vec![4000]));
+    assert_eq!(state(&start(&[4000, 5000], &[other(Running, &[])])), (Running, vec![], vec![4000, 5000]));
+    for not_running in [other(Starting, &[]), other(TaskPhase::Failed, &[])] {
+        assert_eq!(start(&[4000, 5000], &[not_running]).phase(1), Starting);
+    }
+}
+
+#[test]
+fn served_ports_are_remembered_after_the_replaced_task_is_deleted() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.closed_ports = [4000].into();
+    harness.assign(assignment_beside(&[other(Running, &[4000])], DesiredState::Ready, publishing_all([4000, 5000])));
+    harness.assign(assignment_beside(&[], DesiredState::Running, publishing_all([4000, 5000])));
+    harness.run(secs(10));
+    assert_eq!(state(&harness), (Starting, vec![5000], vec![4000]));
+}
+
+#[test]
+fn starting_task_with_open_port_is_deregistered_before_it_stops() {
+    for restarts in [false, true] {
+        let mut harness = start(&[4000], &[other(Running, &[4000, 5000])]);
+        if restarts {
+            harness.restart_agent();
+        }
+        harness.set_desired(1, DesiredState::Shutdown);
+        harness.run(secs(1));
+        assert_eq!((harness.phase(1), harness.deregistrations.len()), (Shutdown, 1));
+    }
+}
+
+#[test]
+fn ports_published_later_are_probed_at_once() {
+    let mut harness = Harness::running(spec());
+    harness.engine.behaviour.closed_ports = [4000].into();
+    let mut publish = |ports: &[u16]| {
+        let readiness = ReadinessPorts::new(&publishing_all(ports.iter().copied()).ports, std::iter::empty());
+        harness.assign(Assignment { readiness, ..assignment(1, DesiredState::Running, spec()) });
+        harness.run(Duration::from_millis(50));
+        let state = state(&harness);
+        harness.run(secs(60));
+        state
+    };
+    assert_eq!(publish(&[4000]), (Running, vec![], vec![4000]));
+    assert_eq!(publish(&[4000, 5000]), (Running, vec![5000], vec![4000]));
+    assert_eq!(publish(&[5000]), (Running, vec![5000], vec![]));
+}
+
+#[test]
+fn run_of_ports_is_probed_only_at_its_first_port_and_only_during_the_start() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.closed_ports = (100..200).collect();
+    harness.assign(assignment(1, DesiredState::Running, publishing_all(100..200)));
+    harness.run(secs(30));
+    assert_eq!(state(&harness), (Starting, vec![], vec![100]));
+    harness.run(secs(31));
+    let ops = harness.ops.len();
+    harness.run(secs(60));
+    assert_eq!((state(&harness), harness.ops.len()), ((Running, vec![], vec![]), ops));
+}
