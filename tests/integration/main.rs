@@ -3,8 +3,8 @@
 //! Run them with `cargo nextest run --test integration`. Some tests measure their own process, so
 //! plain `cargo test` needs `--test-threads 1`.
 //!
-//! Some tests need root, `docker`, `tmux`, `chromedriver`, `promtool` or axe-core. Without them
-//! they print `SKIPPED` and pass, unless the environment variable `CI` is set.
+//! Some tests need root, `docker`, `tmux`, `chromedriver`, `promtool`, axe-core or Python packages.
+//! Without them they print `SKIPPED` and pass, unless the environment variable `CI` is set.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests use real clocks and I/O")]
 
 #[path = "../conformance/mod.rs"]
@@ -12,6 +12,7 @@ mod conformance;
 mod support;
 
 mod api_load;
+mod clients;
 mod cluster_scenarios;
 mod command_line;
 mod dashboard;
