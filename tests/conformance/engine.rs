@@ -4,7 +4,7 @@
 use peer_model::engine::{
     ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId,
 };
-use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
 use peer_model::spec::template::TemplateContext;
 use peer_model::spec::{ContainerSpec, Healthcheck, Placement, Resources, RestartPolicy, TaskSpec};
 use peer_model::task::Slot;
@@ -70,7 +70,7 @@ pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
         files: Vec::new(),
         networks: Vec::new(),
         context: TemplateContext {
-            service_id: ServiceId::from_u128(7),
+            service_id: PublicId::from_u128(7),
             service_name: "web".to_owned(),
             service_labels: BTreeMap::new(),
             node_id: NodeId::from_u128(8),

@@ -97,6 +97,7 @@ impl TraceBuilder {
             );
             let value = Revision {
                 service: service(),
+                service_public_id: service().public(WallTime(0)),
                 id: revision(hlc),
                 spec_json,
                 registry_auth: None,
@@ -112,6 +113,7 @@ impl TraceBuilder {
             updated: WallTime(0),
             current: revision(2),
             previous: Some(revision(1)),
+            before_last_write: Some(revision(1)),
             rolled_back: false,
             ports: Vec::new(),
         };

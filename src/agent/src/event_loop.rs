@@ -441,12 +441,13 @@ impl EventLoop {
                 tracing::warn!(%task, change, phase, error, "task");
             }
             Notice::RolloutState { service, state, message } => {
-                let change = self.core.query().change_of_service(service).map(|(_, change)| change);
+                let (service, change) = self.core.query().change_of_service(service).unzip();
                 // The field name `message` is taken by the log line's own text.
-                tracing::info!(%service, change, state, detail = message, "rollout");
+                tracing::info!(service, change, state, detail = message, "rollout");
             }
             Notice::RebalanceStarted { service, moves } => {
-                tracing::info!(%service, moves, "rebalancing automatically; see `peer cluster settings`");
+                let service = self.core.query().change_of_service(service).map(|(name, _)| name);
+                tracing::info!(service, moves, "rebalancing automatically; see `peer cluster settings`");
             }
             Notice::Removed => {
                 self.removed = true;

@@ -24,7 +24,7 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     pub updated_at: String,
     /// The current spec.
     pub spec: S,
-    /// The spec that a rollback restores.
+    /// The spec before the last update, which `docker service rollback` restores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_spec: Option<S>,
     /// The published ports and the virtual IPs.
@@ -39,6 +39,10 @@ pub struct Service<S = ServiceSpec, E = EndpointSpec> {
     /// The current run, if the service is a job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_status: Option<JobStatus>,
+    /// The spec that `peer service rollback` restores, if that is not `previous_spec`. It skips
+    /// paused updates and updates that changed nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peer_rollback_spec: Option<S>,
     /// A message that is present until a majority of the voters has stored the last write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_pending: Option<String>,
@@ -60,6 +64,11 @@ impl Service {
     /// Returns the name, or `""`.
     pub fn name(&self) -> &str {
         self.spec.name()
+    }
+
+    /// Returns the spec that `peer service rollback` restores.
+    pub fn rollback_spec(&self) -> Option<&ServiceSpec> {
+        self.peer_rollback_spec.as_ref().or(self.previous_spec.as_ref().filter(|previous| **previous != self.spec))
     }
 
     /// Returns the state of the latest update or rollback.

@@ -45,7 +45,7 @@ pub fn service<'a>(snapshot: &'a Snapshot, reference: &str) -> Result<&'a Servic
         &snapshot.services,
         ResourceKind::Service,
         reference,
-        |s| s.service.id.to_string(),
+        |s| s.service.public_id().to_string(),
         |s| s.service.name == reference,
     )
 }

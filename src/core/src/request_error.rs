@@ -1,7 +1,7 @@
 //! The reasons why the core rejects an operator's request.
 
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
-use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::ids::PublicId;
 use peer_model::limits;
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
@@ -45,7 +45,7 @@ pub enum RequestError {
         /// The name in the spec.
         name: String,
         /// The id in the spec.
-        id: ObjectId,
+        id: PublicId,
     },
     /// Another service publishes the port.
     #[error("{PORTS_FIELD}: port '{port}' is already in use by service '{service}' ({id}) as {}", port_kind(*.mode))]
@@ -55,7 +55,7 @@ pub enum RequestError {
         /// The name of the other service.
         service: String,
         /// The id of the other service.
-        id: ServiceId,
+        id: PublicId,
         /// How the other service publishes the port.
         mode: PublishMode,
     },

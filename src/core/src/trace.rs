@@ -240,6 +240,7 @@ mod tests {
         let id = RevisionId { hlc: Hlc(1), author: NodeId::from_u128(2) };
         let revision = Revision {
             service,
+            service_public_id: service.public(WallTime(0)),
             id,
             spec_json: "{}".to_owned(),
             registry_auth: Some("a-login".to_owned()),

@@ -38,10 +38,10 @@ impl DashboardSnapshot {
         let uses = address_use::by_network(snapshot);
         for view in &snapshot.networks {
             let addresses = uses.get(&view.object.id).copied().unwrap_or_default();
-            entries.insert(format!("network/{}", view.object.id), network(view, addresses));
+            entries.insert(format!("network/{}", view.object.public_id()), network(view, addresses));
         }
         entries.extend(snapshot.volumes.iter().map(|v| (format!("volume/{}", v.binding.name), volume(v))));
-        entries.extend(snapshot.services.iter().map(|s| (format!("service/{}", s.service.id), service(s))));
+        entries.extend(snapshot.services.iter().map(|s| (format!("service/{}", s.service.public_id()), service(s))));
         entries.extend(snapshot.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))));
         Self(entries)
     }
@@ -78,7 +78,7 @@ fn cluster(snapshot: &Snapshot) -> Value {
 fn network(view: &NetworkView, addresses: AddressUse) -> Value {
     let subnet = view.subnet.as_ref();
     json!({
-        "id": view.object.id.to_string(),
+        "id": view.object.public_id().to_string(),
         "name": view.object.name,
         "subnet": subnet.map(|subnet| subnet.prefix.to_string()),
         "subnetError": view.subnet_error,
@@ -165,7 +165,7 @@ fn service(view: &ServiceView) -> Value {
         })
     });
     json!({
-        "id": view.service.id.to_string(),
+        "id": view.service.public_id().to_string(),
         "name": view.service.name,
         "mode": mode,
         "replicas": replicas,
@@ -193,7 +193,7 @@ fn task(view: &TaskView) -> Value {
     let status = view.status.as_ref();
     json!({
         "id": view.task.id.to_string(),
-        "service": view.task.service.to_string(),
+        "service": view.service_id.to_string(),
         "slot": slot,
         "node": view.task.node.map(|n| n.to_string()),
         "image": view.spec.as_ref().map(|s| s.task.container.image.clone()),

@@ -90,7 +90,7 @@ impl SecretCipher {
         let EngineOp::Create(plan) = op else { return };
         for resolved in &mut plan.files {
             let FileContent::Encrypted(sealed) = &resolved.content else { continue };
-            match self.open(resolved.file.object, sealed) {
+            match self.open(resolved.file.id.object(), sealed) {
                 Ok(plaintext) => resolved.content = FileContent::Plain(plaintext),
                 Err(error) => tracing::error!(secret = resolved.file.name, %error, "cannot decrypt a secret"),
             }
@@ -146,7 +146,7 @@ fn aad(id: ObjectId) -> Aad<[u8; 16]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::ids::{NodeId, ServiceId, TaskId};
+    use peer_model::ids::{NodeId, PublicId, ServiceId, TaskId};
     use peer_model::object::{FileRef, ResolvedFile};
     use peer_model::spec::parse;
     use peer_model::spec::template::TemplateContext;
@@ -187,7 +187,7 @@ mod tests {
             files,
             networks: Vec::new(),
             context: TemplateContext {
-                service_id: service,
+                service_id: PublicId::from_u128(1),
                 service_name: "web".to_owned(),
                 service_labels: Default::default(),
                 node_id: NodeId::from_u128(9),
@@ -202,8 +202,8 @@ mod tests {
     }
 
     fn file(kind: ObjectKind, id: u128, target: &str, content: FileContent, is_template: bool) -> ResolvedFile {
-        let (object, target) = (ObjectId::from_u128(id), target.to_owned());
-        let file = FileRef { kind, object, name: "x".to_owned(), target, uid: 0, gid: 0, mode: 0o444 };
+        let (id, target) = (PublicId::from_u128(id), target.to_owned());
+        let file = FileRef { kind, id, name: "x".to_owned(), target, uid: 0, gid: 0, mode: 0o444 };
         ResolvedFile { file, content, is_template }
     }
 

@@ -1,15 +1,23 @@
 //! Typed ids for nodes, clusters, services, tasks and objects.
 //!
-//! An id has 128 bits, which are random or derived from a name. Its text form is the same as
-//! Docker's: 25 base-36 characters. The text has a fixed width, so sorting by text and sorting by
-//! value give the same order.
+//! An id has 128 bits. Its text form is the same as Docker's: 25 base-36 characters. The text has a
+//! fixed width, so sorting by text and sorting by value give the same order.
+//!
+//! Services and objects have two ids. Records use an id that is derived from the name, which makes
+//! names unique without coordination. Clients see a [`PublicId`], which also depends on the creation
+//! time.
 
+use crate::time::WallTime;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
 
 /// Length of an id's text form. 25 digits are enough because 36^25 > 2^128.
 pub const ID_TEXT_LEN: usize = 25;
+
+/// Number of bits in an id that is derived from a name. A [`PublicId`] fills the remaining bits.
+const NAME_BITS: u32 = 96;
+const NAME_MASK: u128 = (1 << NAME_BITS) - 1;
 
 /// Error for a string that is not a valid id. Holds the first 64 characters of the string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -61,6 +69,9 @@ fn from_f64_pair((high, low): (f64, f64)) -> u128 {
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
+        id!($(#[$doc])* $name, parsed_bits = u128::MAX);
+    };
+    ($(#[$doc:meta])* $name:ident, parsed_bits = $mask:expr) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         // The default 16-byte alignment would add about a third of padding to keys, stamps and
@@ -95,7 +106,7 @@ macro_rules! id {
         impl FromStr for $name {
             type Err = InvalidId;
             fn from_str(text: &str) -> Result<Self, InvalidId> {
-                read_base36(text).map(Self)
+                read_base36(text).map(|value| Self(value & $mask))
             }
         }
 
@@ -129,7 +140,10 @@ id!(
 id!(
     /// Identifies a service. It is derived from the name (see [`ServiceId::from_name`]), so two
     /// network partitions that create the same name write the same record.
-    ServiceId
+    ///
+    /// Parsing the text of a service's [`PublicId`] also gives this id.
+    ServiceId,
+    parsed_bits = NAME_MASK
 );
 id!(
     /// Identifies a task. A task never moves to another node: its replacement has a new id.
@@ -138,31 +152,69 @@ id!(
 
 id!(
     /// Identifies a secret, config, network or API client. It is derived from the kind and name.
-    ObjectId
+    ///
+    /// Parsing the text of an object's [`PublicId`] also gives this id.
+    ObjectId,
+    parsed_bits = NAME_MASK
+);
+id!(
+    /// The id of a service or an object that clients and containers see. As in Swarm, it changes
+    /// when the service or object is removed and created again.
+    ///
+    /// The lower 96 bits are the [`ServiceId`] or [`ObjectId`]. The upper 32 bits are a hash of
+    /// that id and the creation time, so the abbreviated ids in the docker CLI's tables differ too.
+    PublicId
 );
 
+impl PublicId {
+    fn new(id: u128, created: WallTime) -> Self {
+        // Multiplying by an odd number is a bijection, so two creation times give the same bits only
+        // if they are a multiple of 2^32 ms apart.
+        const GOLDEN_RATIO: u32 = 0x9e37_79b9;
+        let hash = (created.0 as u32 ^ (id >> 64) as u32 ^ (id >> 32) as u32 ^ id as u32).wrapping_mul(GOLDEN_RATIO);
+        Self(u128::from(hash) << NAME_BITS | id & NAME_MASK)
+    }
+
+    /// Returns the id of the object's record. The caller must know that this id belongs to an object.
+    pub fn object(self) -> ObjectId {
+        ObjectId(self.0 & NAME_MASK)
+    }
+}
+
 impl ServiceId {
-    /// Derives the id from the service name with 128-bit FNV-1a.
+    /// Derives the id from the service name with FNV-1a.
     ///
     /// The caller must have validated the name (short, `[a-zA-Z0-9_.-]`). The hash is not
     /// cryptographic: an operator who constructs a collision only merges two of their own services.
     pub fn from_name(cluster: ClusterId, name: &str) -> Self {
-        Self(fnv1a(cluster, name))
+        Self(hash_name(cluster, name))
+    }
+
+    /// Returns the public id of the service with this id that was created at `created`.
+    pub fn public(self, created: WallTime) -> PublicId {
+        PublicId::new(self.0, created)
     }
 }
 
 impl ObjectId {
     /// Derives the id by hashing the cluster id and a string that is unique within the cluster.
     pub fn from_unique_name(cluster: ClusterId, text: &str) -> Self {
-        Self(fnv1a(cluster, text))
+        Self(hash_name(cluster, text))
+    }
+
+    /// Returns the public id of the object with this id that was created at `created`.
+    pub fn public(self, created: WallTime) -> PublicId {
+        PublicId::new(self.0, created)
     }
 }
 
-fn fnv1a(cluster: ClusterId, text: &str) -> u128 {
+/// Returns the 128-bit FNV-1a hash, folded to [`NAME_BITS`] bits.
+fn hash_name(cluster: ClusterId, text: &str) -> u128 {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
     let bytes = cluster.0.to_be_bytes();
-    bytes.iter().chain(text.as_bytes()).fold(OFFSET, |h, b| (h ^ u128::from(*b)).wrapping_mul(PRIME))
+    let hash = bytes.iter().chain(text.as_bytes()).fold(OFFSET, |h, b| (h ^ u128::from(*b)).wrapping_mul(PRIME));
+    (hash ^ hash >> NAME_BITS) & NAME_MASK
 }
 
 #[cfg(test)]
@@ -190,6 +242,14 @@ mod tests {
             assert_eq!(encode(&id), encode(&id.as_u128().to_be_bytes()));
             assert_eq!(decode(&encode(&id), 18), Ok(id));
         }
+    }
+
+    #[test]
+    fn public_id_changes_with_creation_time_and_parses_to_record_id() {
+        let id = ServiceId::from_name(ClusterId::from_u128(1), "web");
+        let [first, second] = [1_000, 1_001].map(|ms| id.public(WallTime(ms)).to_string());
+        assert_ne!(first[..12], second[..12]);
+        assert_eq!((first.parse(), second.parse()), (Ok(id), Ok(id)));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! A secret's content is encrypted before it is stored in a record, and decrypted only when a
 //! container needs it. Reading it requires the cluster key. `Debug` output never includes content.
 
-use crate::ids::{ClusterId, ObjectId};
+use crate::ids::{ClusterId, ObjectId, PublicId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
 use crate::network::OverlayAttachment;
 use crate::time::WallTime;
@@ -167,6 +167,11 @@ impl ObjectMetaError {
 }
 
 impl Object {
+    /// Returns the id that clients see.
+    pub fn public_id(&self) -> PublicId {
+        self.id.public(self.created)
+    }
+
     /// Returns true if the content is a template that is expanded for each task.
     pub fn is_template(&self) -> bool {
         template_driver(&self.spec_json).is_some()
@@ -200,8 +205,8 @@ pub fn template_driver(spec_json: &str) -> Option<String> {
 pub struct FileRef {
     /// Secret or config.
     pub kind: ObjectKind,
-    /// Id of the secret or config.
-    pub object: ObjectId,
+    /// Id of the secret or config, as the client gave it.
+    pub id: PublicId,
     /// Name of the secret or config, for error messages.
     pub name: String,
     /// Absolute path of the file in the container.

@@ -2,7 +2,7 @@
 //!
 //! The parsed form of a revision is [`crate::spec::ServiceSpec`].
 
-use crate::ids::ServiceId;
+use crate::ids::{PublicId, ServiceId};
 use crate::record::RevisionId;
 use crate::spec::PublishedPort;
 use crate::time::WallTime;
@@ -21,9 +21,12 @@ pub struct Service {
     pub updated: WallTime,
     /// The revision that the service should run.
     pub current: RevisionId,
-    /// The revision that `current` replaced, which is the target of a rollback. Unlike in Swarm, an
-    /// update that changes nothing keeps it.
+    /// The target of `peer service rollback` and of automatic rollbacks. It is the revision that
+    /// `current` replaced, except that it skips paused updates and updates that change nothing.
     pub previous: Option<RevisionId>,
+    /// The revision that was in effect before the last update or rollback, which is Swarm's
+    /// `PreviousSpec`. After an update that changes nothing, it can equal `current`.
+    pub before_last_write: Option<RevisionId>,
     /// True if an operator's rollback set `current`.
     pub rolled_back: bool,
     /// The published ports. Every port that the spec leaves as 0 has an assigned number here.
@@ -31,6 +34,11 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns the id that clients see.
+    pub fn public_id(&self) -> PublicId {
+        self.id.public(self.created)
+    }
+
     /// Returns true if `revision` belongs to an earlier, removed service with the same name and
     /// therefore the same id. The remaining tasks of that service may still need the revision.
     pub fn is_revision_of_predecessor(&self, revision: RevisionId) -> bool {
@@ -43,6 +51,8 @@ impl Service {
 pub struct Revision {
     /// The service that the revision belongs to.
     pub service: ServiceId,
+    /// That service's public id. The tasks of a removed service continue to report it.
+    pub service_public_id: PublicId,
     /// The revision's id.
     pub id: RevisionId,
     /// Docker's `ServiceSpec` exactly as the client sent it, so that unknown fields survive an

@@ -98,7 +98,7 @@ impl<'a> Distribution<'a> {
         }
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
         for (task, status) in &state.tasks {
-            if spec.has_local_data() || !spec.volume_claims(spec, task.service, task.slot).is_empty() {
+            if spec.has_local_data() || !spec.volume_claims(spec, state.service.public_id(), task.slot).is_empty() {
                 return Err(RebalanceError::HasLocalData);
             }
             let phase = status.map_or(TaskPhase::Pending, |status| status.phase);

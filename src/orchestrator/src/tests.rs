@@ -161,6 +161,7 @@ impl Harness {
             updated: WallTime(0),
             current: revision,
             previous: None,
+            before_last_write: None,
             rolled_back: false,
             ports: Vec::new(),
         };

@@ -83,7 +83,7 @@ impl ServiceReconciler<'_> {
         let Some(spec) = self.specs.get(&task.revision).filter(|spec| !spec.task.container.mounts.is_empty()) else {
             return Vec::new();
         };
-        spec.volume_claims(self.specs.get(&self.target_revision()).unwrap_or(spec), task.service, task.slot)
+        spec.volume_claims(self.specs.get(&self.target_revision()).unwrap_or(spec), self.service.public_id(), task.slot)
     }
 
     pub(super) fn needs_volumes(&self, task: &Task) -> bool {

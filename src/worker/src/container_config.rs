@@ -43,7 +43,7 @@ pub(super) fn build_container_config(
 ) -> ContainerPlan {
     let task = &assignment.task;
     let context = TemplateContext {
-        service_id: task.service,
+        service_id: assignment.service_id,
         service_name: assignment.service_name.clone(),
         service_labels: spec.labels.clone(),
         node_id: node.owner.node,

@@ -41,7 +41,7 @@ use container_config::LocalNode;
 use named_resources::NamedResources;
 use peer_model::engine::*;
 use peer_model::generic_resources;
-use peer_model::ids::TaskId;
+use peer_model::ids::{PublicId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::EngineState;
 use peer_model::object::{ResolvedFile, ResolvedNetwork};
@@ -68,6 +68,8 @@ const LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub struct Assignment {
     /// The task record written by the leader.
     pub task: Task,
+    /// The service's id, used in the container's labels and templates.
+    pub service_id: PublicId,
     /// The service's name, used in the container's name and labels.
     pub service_name: String,
     /// The spec of the task's revision. `None` until that record has been replicated, and the task

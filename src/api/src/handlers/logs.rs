@@ -14,7 +14,7 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use peer_core::view::{NodeView, TaskView};
-use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::ids::{NodeId, PublicId, TaskId};
 use peer_model::node::Liveness;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -34,14 +34,14 @@ const MULTIPLEXED_TYPE_VERSION: ApiVersion = ApiVersion { major: 1, minor: 42 };
 
 #[derive(Clone, Copy)]
 enum LogTarget {
-    Service(ServiceId),
+    Service(PublicId),
     Task(TaskId),
 }
 
 impl LogTarget {
     fn includes(self, view: &TaskView) -> bool {
         match self {
-            LogTarget::Service(id) => view.task.service == id,
+            LogTarget::Service(id) => view.service_id == id,
             LogTarget::Task(id) => view.task.id == id,
         }
     }
@@ -52,7 +52,7 @@ pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> A
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     let service = lookup::service(&snapshot, reference)?;
     let tty = service.spec.task.container.tty;
-    stream_logs(api, LogTarget::Service(service.service.id), snapshot.clone(), tty, call)
+    stream_logs(api, LogTarget::Service(service.service.public_id()), snapshot.clone(), tty, call)
 }
 
 /// Handles `GET /tasks/ID/logs`.
@@ -153,7 +153,7 @@ struct LogReader {
     source: Arc<dyn LogSource>,
     nodes: BTreeMap<NodeId, NodeStreamState>,
     /// The tasks whose logs were already requested, with their node and service.
-    tasks: BTreeMap<TaskId, (NodeId, ServiceId)>,
+    tasks: BTreeMap<TaskId, (NodeId, PublicId)>,
 }
 
 /// The state of the log streams from one node.
@@ -218,7 +218,7 @@ impl LogReader {
     async fn poll_tasks(&mut self) -> Option<Vec<LogStream>> {
         let snapshot = self.backend.snapshot(SnapshotScope::ALL).await.ok()?;
         let exists = match self.target {
-            LogTarget::Service(id) => snapshot.services.iter().any(|view| view.service.id == id),
+            LogTarget::Service(id) => snapshot.services.iter().any(|view| view.service.public_id() == id),
             LogTarget::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),
         };
         exists.then(|| self.open_streams(&snapshot, false))
@@ -237,7 +237,7 @@ impl LogReader {
             let retry = state.retry_at.is_some_and(|at| at <= Instant::now())
                 && state.open.strong_count() == 0
                 && snapshot.node(node).is_some_and(|node| node.liveness == Liveness::Alive);
-            let known = self.tasks.insert(view.task.id, (node, view.task.service)).is_some();
+            let known = self.tasks.insert(view.task.id, (node, view.service_id)).is_some();
             if known && !retry {
                 continue;
             }

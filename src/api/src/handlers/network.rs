@@ -113,7 +113,7 @@ async fn networks(api: &Api) -> Result<Vec<NetworkView>, ApiError> {
 /// Looks up a cluster network. Returns `None` if the engine must handle `reference` instead.
 async fn find(api: &Api, reference: &str) -> Result<Option<NetworkView>, ApiError> {
     let cluster_networks = networks(api).await?;
-    let id = |view: &NetworkView| view.object.id.to_string();
+    let id = |view: &NetworkView| view.object.public_id().to_string();
     match lookup::find(&cluster_networks, ResourceKind::Network, reference, id, |view| view.object.name == reference) {
         Ok(view)
             if id(view) != reference && view.object.name != reference && engine_has_network(api, reference).await =>
@@ -170,7 +170,7 @@ async fn list(api: &Api, request: Request) -> ApiResult {
 
 /// Applies the filters as the engine does: names and ids match by substring.
 fn matches(filters: &Filters, view: &NetworkView) -> bool {
-    let id = view.object.id.to_string();
+    let id = view.object.public_id().to_string();
     filters.contains("name", &view.object.name)
         && filters.contains("id", &id)
         && filters.equals("driver", OVERLAY)
@@ -333,12 +333,12 @@ pub async fn resolve_network_ids(api: &Api, spec_json: String) -> Result<String,
         let target: Option<String> = network.get("Target").and_then(|text| serde_json::from_str(text).ok());
         let Some(target) = target else { continue };
         let by_name = cluster_networks.iter().find(|view| view.object.name == target);
-        match by_name.or_else(|| cluster_networks.iter().find(|view| view.object.id.to_string() == target)) {
+        match by_name.or_else(|| cluster_networks.iter().find(|view| view.object.public_id().to_string() == target)) {
             Some(view) if view.is_ingress => {
                 let reason = "a service cannot be explicitly attached to the ingress network: publish a port instead";
                 return Err(ApiError::invalid_field("TaskTemplate.Networks", reason));
             }
-            Some(view) => network.set("Target", &view.object.id.to_string()),
+            Some(view) => network.set("Target", &view.object.public_id().to_string()),
             // The core rejects an unknown network when it validates the spec.
             None => {}
         }

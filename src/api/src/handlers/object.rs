@@ -39,7 +39,7 @@ async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
     let objects = api.backend.objects(kind).await?;
     let matches = |view: &&ObjectView| {
-        filters.has_prefix("id", &view.object.id.to_string())
+        filters.has_prefix("id", &view.object.public_id().to_string())
             && filters.has_prefix("name", &view.object.name)
             && filters.equals("names", &view.object.name)
             && filters.matches_labels("label", &view.object.labels)
@@ -57,7 +57,7 @@ fn find_in<'a>(objects: &'a [ObjectView], kind: ObjectKind, reference: &str) -> 
         objects,
         kind.into(),
         reference,
-        |view| view.object.id.to_string(),
+        |view| view.object.public_id().to_string(),
         |view| view.object.name == reference,
     )
 }
@@ -126,7 +126,7 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
         objects.iter().filter(|_| update_services).filter(|v| is_version(&v.object)).map(|v| v.object.id).collect();
     let services = api.backend.snapshot(SnapshotScope::SERVICES).await?.services;
     let uses = |view: &ServiceView, matches_id: &dyn Fn(ObjectId) -> bool| {
-        view.spec.task.container.files.iter().any(|file| file.kind == kind && matches_id(file.object))
+        view.spec.task.container.files.iter().any(|file| file.kind == kind && matches_id(file.id.object()))
     };
     // Unchanged content creates no new version, unless a service still uses an older version.
     if let (Some(newest), Some(data)) =
@@ -138,7 +138,7 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
             .iter()
             .any(|view| !view.spec.mode.is_job() && uses(view, &|id| id != newest.object.id && old.contains(&id)))
     {
-        let (id, name) = (newest.object.id.to_string(), newest.object.name.clone());
+        let (id, name) = (newest.object.public_id().to_string(), newest.object.name.clone());
         let warnings = Warnings::never_null(Vec::new());
         return response::ok(&RenewResponse { id, name, services: Vec::new(), unchanged: true, warnings });
     }
@@ -167,8 +167,8 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
     let services = api.backend.snapshot(SnapshotScope::SERVICES).await?.services;
     let services = services
         .iter()
-        .filter(|view| uses(view, &|id| id.to_string() == receipt.id))
-        .map(|view| ServiceRef { id: view.service.id.to_string(), name: view.service.name.clone() })
+        .filter(|view| uses(view, &|id| receipt.id.parse() == Ok(id)))
+        .map(|view| ServiceRef { id: view.service.public_id().to_string(), name: view.service.name.clone() })
         .collect();
     let warnings = Warnings::never_null(receipt.warnings);
     response::ok(&RenewResponse { id: receipt.id, name, services, unchanged: false, warnings })

@@ -34,7 +34,12 @@ pub async fn rebalance(api: &Api, call: &ParsedRequest) -> ApiResult {
         let (id, name) = (view.service.id, view.service.name.clone());
         let skipped = plan.as_ref().err().map(ToString::to_string);
         let moves = plan.unwrap_or_default();
-        results.push(ServiceRebalance { id: id.to_string(), name, moves: render_moves(&moves, &snapshot), skipped });
+        results.push(ServiceRebalance {
+            id: view.service.public_id().to_string(),
+            name,
+            moves: render_moves(&moves, &snapshot),
+            skipped,
+        });
         if !body.dry_run && !moves.is_empty() && view.remaining_moves == 0 {
             warnings.extend(api.backend.request(Request::Rebalance { id, moves }).await?.warnings);
         }

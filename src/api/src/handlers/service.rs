@@ -6,7 +6,7 @@ use crate::render::network::NetworkIndex;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, handlers::network, lookup, render};
-use peer_core::io::Request as CoreRequest;
+use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::ServiceView;
 use peer_identity::random;
 use peer_model::spec;
@@ -25,7 +25,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
 }
 
 fn matches(filters: &Filters, view: &ServiceView) -> bool {
-    filters.has_prefix("id", &view.service.id.to_string())
+    filters.has_prefix("id", &view.service.public_id().to_string())
         && filters.has_prefix("name", &view.service.name)
         && filters.matches_labels("label", &view.spec.labels)
         && filters.equals("mode", view.spec.mode.as_str())
@@ -82,7 +82,9 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
     let (id, version) = (view.service.id, Some(query.version("service", view.index)?));
     let request = if rollback {
         // The body only repeats the current spec, so it is ignored.
-        CoreRequest::RollbackService { id, version, to: None }
+        let no_previous_spec = || RequestError::NoPreviousSpec { service: view.service.name.clone() };
+        let (to, _) = view.previous.as_ref().ok_or_else(no_previous_spec)?;
+        CoreRequest::RollbackService { id, version, to: Some(*to) }
     } else {
         let spec_json = network::resolve_network_ids(api, call.json_object()?).await?;
         CoreRequest::UpdateService { id, version, spec_json, auth }

@@ -118,7 +118,7 @@ async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
 /// Converts a cluster network's id to its name. The engine gives the bridge a different id but the
 /// same name.
 fn engine_name(cluster_networks: &[ObjectView], reference: &str) -> String {
-    let network = cluster_networks.iter().find(|view| view.object.id.to_string() == reference);
+    let network = cluster_networks.iter().find(|view| view.object.public_id().to_string() == reference);
     network.map_or(reference, |view| &view.object.name).to_owned()
 }
 
@@ -142,7 +142,7 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
         return engine.forward(Request::from_parts(parts, Body::from(call.body))).await;
     };
     for view in networks(api).await? {
-        let (id, name) = (view.object.id.to_string(), &view.object.name);
+        let (id, name) = (view.object.public_id().to_string(), &view.object.name);
         if !call.body.contains(&id) {
             continue;
         }
@@ -191,7 +191,8 @@ pub async fn forward_container_query(api: &Api, engine: &EngineProxy, request: R
         container.edit_object("NetworkSettings", |settings| {
             settings.edit_object("Networks", |networks| {
                 for ObjectView { object, .. } in &cluster_networks {
-                    networks.edit_object(&object.name, |network| network.set("NetworkID", &object.id.to_string()));
+                    networks
+                        .edit_object(&object.name, |network| network.set("NetworkID", &object.public_id().to_string()));
                 }
             });
         });

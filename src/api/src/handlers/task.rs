@@ -9,9 +9,9 @@ use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
 use peer_api_types::{ResourceKind, TaskState};
 use peer_core::view::TaskView;
-use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::ids::{NodeId, PublicId, TaskId};
 use peer_model::node::Availability;
-use peer_model::task::{DesiredState, Slot};
+use peer_model::task::Slot;
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
@@ -32,10 +32,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let mut listed = Vec::new();
     for view in &snapshot.tasks {
         let labels = view.spec.as_ref().map_or(&no_labels, |spec| &spec.labels);
-        if predates_service_recreation(view) {
-            continue;
-        }
-        let included = services.as_ref().is_none_or(|ids| ids.contains(&view.task.service))
+        let included = services.as_ref().is_none_or(|ids| ids.contains(&view.service_id))
             && nodes.as_ref().is_none_or(|ids| view.task.node.is_some_and(|node| ids.contains(&node)))
             && (!up_to_date || view.up_to_date && !is_retired_global_task(view) && !blocked.contains(&view.task.id))
             && filters.matches_labels("label", labels)
@@ -74,12 +71,6 @@ fn blocked_replacements(snapshot: &Snapshot) -> BTreeSet<TaskId> {
     blocked.map(|task| task.id).collect()
 }
 
-/// Returns whether the task belongs to a removed service that was recreated with the same name, and
-/// therefore the same id. Such a task is being removed, and its revision no longer exists.
-fn predates_service_recreation(view: &TaskView) -> bool {
-    view.task.desired == DesiredState::Remove && view.spec_json.is_none()
-}
-
 /// Returns the lists that are needed to evaluate the filters.
 fn required_scope(filters: &Filters) -> SnapshotScope {
     let nodes = ["node", "_up-to-date"].iter().any(|filter| filters.values(filter).is_some());
@@ -94,10 +85,10 @@ fn matches(filters: &Filters, row: &TaskRow<'_>) -> bool {
 
 /// Resolves the `service` filter. A full id need not exist, because the tasks of a removed service
 /// remain for a while.
-fn services(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<ServiceId>>, ApiError> {
+fn services(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<PublicId>>, ApiError> {
     let Some(values) = filters.values("service") else { return Ok(None) };
     let resolve = |reference: &String| match lookup::service(snapshot, reference) {
-        Ok(view) => Ok(view.service.id),
+        Ok(view) => Ok(view.service.public_id()),
         Err(failure) => reference.parse().map_err(|_| failure),
     };
     values.iter().map(resolve).collect::<Result<_, _>>().map(Some)

@@ -19,7 +19,7 @@ pub fn network(view: &NetworkView) -> Network {
     let spec = spec(view);
     Network {
         name: view.object.name.clone(),
-        id: view.object.id.to_string(),
+        id: view.object.public_id().to_string(),
         created: view.object.created.rfc3339(),
         scope: Scope::Swarm,
         driver: OVERLAY.to_owned(),
@@ -82,7 +82,7 @@ fn swarm_network(view: &NetworkView) -> SwarmNetwork {
     };
     let driver = NetworkDriver { name: OVERLAY.to_owned(), options: spec.options.clone().unwrap_or_default() };
     SwarmNetwork {
-        id: view.object.id.to_string(),
+        id: view.object.public_id().to_string(),
         version: version(view.index),
         created_at: view.object.created.rfc3339(),
         updated_at: view.object.updated.rfc3339(),
@@ -117,7 +117,8 @@ impl<'a> NetworkIndex<'a> {
 
     /// Renders a service's `Endpoint.VirtualIPs`.
     pub fn virtual_ips(&self, addresses: &Addresses) -> Vec<VirtualIp> {
-        let render = |(view, addr): (&NetworkView, String)| VirtualIp { network_id: view.object.id.to_string(), addr };
+        let render =
+            |(view, addr): (&NetworkView, String)| VirtualIp { network_id: view.object.public_id().to_string(), addr };
         self.resolve(addresses).into_iter().map(render).collect()
     }
 
@@ -184,14 +185,14 @@ mod tests {
         let mut index = NetworkIndex::new(&networks);
         assert_eq!(
             json!(index.virtual_ips(&addresses)),
-            json!([{ "NetworkID": ingress.to_string(), "Addr": "10.200.0.9/24" },
-                { "NetworkID": front.to_string(), "Addr": "10.200.1.7/24" }])
+            json!([{ "NetworkID": ingress.public(views::NOW).to_string(), "Addr": "10.200.0.9/24" },
+                { "NetworkID": front.public(views::NOW).to_string(), "Addr": "10.200.1.7/24" }])
         );
         let attachments = json!(index.attachments(&addresses));
         assert_eq!(attachments[0]["Network"]["Spec"]["Ingress"], true);
         let (time, default) = (views::NOW.rfc3339(), json!({ "Name": "default" }));
         let network = json!({
-            "ID": front.to_string(), "Version": { "Index": networks[0].index.0 }, "CreatedAt": time, "UpdatedAt": time,
+            "ID": front.public(views::NOW).to_string(), "Version": { "Index": networks[0].index.0 }, "CreatedAt": time, "UpdatedAt": time,
             "Spec": { "Name": "front", "Labels": {}, "DriverConfiguration": { "Name": "overlay" }, "Attachable": true,
                 "IPAMOptions": { "Driver": default }, "Scope": "swarm" },
             "DriverState": { "Name": "overlay" },

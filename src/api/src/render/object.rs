@@ -16,7 +16,7 @@ pub fn object(view: &ObjectView) -> Object<RawObject> {
         spec.set("Data", &STANDARD.encode(&view.object.data));
     }
     Object {
-        id: view.object.id.to_string(),
+        id: view.object.public_id().to_string(),
         version: version(view.index),
         created_at: view.object.created.rfc3339(),
         updated_at: view.object.updated.rfc3339(),

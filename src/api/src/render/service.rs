@@ -16,13 +16,14 @@ pub fn service(
 ) -> Service<RawObject, RawObject> {
     let rendered_spec = spec::spec(&view.spec_json, insert_defaults);
     Service {
-        id: view.service.id.to_string(),
+        id: view.service.public_id().to_string(),
         version: version(view.index),
         created_at: view.service.created.rfc3339(),
         updated_at: view.service.updated.rfc3339(),
         endpoint: endpoint(view, &rendered_spec, networks),
         spec: rendered_spec,
-        previous_spec: view.previous_json.as_deref().map(|text| spec::spec(text, false)),
+        previous_spec: view.previous.as_ref().map(|(_, text)| spec::spec(text, false)),
+        peer_rollback_spec: view.rollback_json.as_deref().map(|text| spec::spec(text, false)),
         update_status: update_status(view),
         service_status: with_status.then_some(ServiceStatus {
             running_tasks: view.running.into(),
@@ -117,7 +118,7 @@ mod tests {
     fn service_matches_recorded_swarm_response() {
         let view = views::service("greeters", 5);
         let service = rendered(&view);
-        assert_eq!(service["ID"], view.service.id.to_string());
+        assert_eq!(service["ID"], view.service.public_id().to_string());
         assert_eq!(service["Version"]["Index"], view.index.0);
         assert_eq!(service["Spec"]["Name"], "greeters");
         assert_eq!(service["Spec"]["Mode"]["Replicated"]["Replicas"], 5);

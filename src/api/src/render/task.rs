@@ -105,7 +105,7 @@ pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache, networks: &mut Net
         created_at: row.created.rfc3339(),
         updated_at: since.max(task.updated).rfc3339(),
         spec: templates.get(row.view),
-        service_id: task.service.to_string(),
+        service_id: row.view.service_id.to_string(),
         slot: match task.slot {
             Slot::Replica(slot) => Some(slot.into()),
             Slot::Node(_) => None,
@@ -238,7 +238,7 @@ mod tests {
         let view = views::task(&service, 1, 9, views::node_id(5));
         let [task] = rendered(&view).try_into().unwrap();
         assert_eq!(task["ID"], view.task.id.to_string());
-        assert_eq!(task["ServiceID"], service.service.id.to_string());
+        assert_eq!(task["ServiceID"], service.service.public_id().to_string());
         assert_eq!(task["Slot"], 1);
         assert_eq!(task["NodeID"], views::node_id(5).to_string());
         assert_eq!(task["DesiredState"], "running");

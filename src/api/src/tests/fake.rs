@@ -49,17 +49,17 @@ impl FakeAgent {
                 }
                 set_spec(&mut view, spec_json);
                 converge_tasks(state, &view);
-                let id = view.service.id.to_string();
+                let id = view.service.public_id().to_string();
                 state.services.push(view);
                 accept(id, Hlc::new(views::NOW, 1))
             }
             Request::UpdateService { id, version, spec_json, .. } => update_service(state, id, version, |view| {
-                view.previous_json = Some(std::mem::take(&mut view.spec_json));
+                view.previous = Some((view.effective, std::mem::take(&mut view.spec_json)));
                 set_spec(view, spec_json);
             }),
             Request::RollbackService { id, version, .. } => update_service(state, id, version, |view| {
-                let previous = view.previous_json.take().unwrap_or_else(|| view.spec_json.clone());
-                view.previous_json = Some(std::mem::take(&mut view.spec_json));
+                let previous = view.previous.take().map_or_else(|| view.spec_json.clone(), |(_, spec)| spec);
+                view.previous = Some((view.effective, std::mem::take(&mut view.spec_json)));
                 view.service.rolled_back = true;
                 set_spec(view, previous);
             }),
@@ -75,7 +75,7 @@ impl FakeAgent {
                     return Err(RequestError::already_exists(kind, &view.object.name));
                 }
                 objects.push(view.clone());
-                accept(view.object.id.to_string(), view.index)
+                accept(view.object.public_id().to_string(), view.index)
             }
             Request::UpdateObject { kind, id, version, spec_json } => {
                 let mut objects = self.objects.lock().unwrap();
@@ -88,7 +88,7 @@ impl FakeAgent {
                 accept(id.to_string(), view.index)
             }
             Request::RemoveObject { kind, id } => {
-                let id_text = id.to_string();
+                let id_text = id.public(views::NOW).to_string();
                 if let Some(user) = state.services.iter().find(|s| s.spec_json.contains(&id_text)) {
                     return Err(RequestError::ObjectInUse {
                         kind,

@@ -90,7 +90,7 @@ async fn ping_reports_api_version() {
 #[tokio::test]
 async fn objects_resolve_by_id_name_or_prefix() {
     let server = Server::start(None).await;
-    let id = views::service("web", 2).service.id.to_string();
+    let id = views::service("web", 2).service.public_id().to_string();
     for path in ["/services/web".to_owned(), format!("/v1.24/services/{id}"), format!("/v1.50/services/{}", &id[..12])]
     {
         assert_eq!(server.get(&path).await.json()["ID"], id, "{path}");
@@ -145,7 +145,7 @@ async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
 async fn task_list_applies_docker_filters() {
     let server = Server::start(None).await;
     server.agent.state.lock().unwrap().tasks[1].up_to_date = false;
-    let web = views::service("web", 2).service.id.to_string();
+    let web = views::service("web", 2).service.public_id().to_string();
     let count = async |filter: Value| {
         let response = server.get(&format!("/v1.41/tasks?filters={}", filters(&filter))).await;
         response.json().as_array().unwrap_or_else(|| panic!("{filter}: {}", response.json())).len()
@@ -174,7 +174,7 @@ async fn service_create_passes_spec_verbatim() {
     let request = Request::post("/v1.47/services/create").header("host", "docker").header("x-registry-auth", "e30=");
     let response = send(&server.socket(), request.body(Body::from(text)).unwrap()).await;
     assert_eq!(response.status, StatusCode::CREATED);
-    let id = views::service("new", 1).service.id.to_string();
+    let id = views::service("new", 1).service.public_id().to_string();
     assert_eq!(response.json(), json!({ "ID": id, "Warnings": null }));
     let expected = CoreRequest::CreateService { spec_json: text.to_owned(), auth: Some("e30=".to_owned()) };
     assert_eq!(server.agent.last_request(), expected);
@@ -238,7 +238,10 @@ async fn service_update_requires_current_version() {
 
     let index = view.index.0 + 1;
     server.call("POST", &format!("/services/web/update?rollback=previous&version={index}"), "{}").await;
-    assert_eq!(server.agent.last_request(), CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: None });
+    assert_eq!(
+        server.agent.last_request(),
+        CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: Some(views::revision_id(1)) }
+    );
     let invalid = server.call("POST", &format!("/services/web/update?rollback=next&version={index}"), "{}").await;
     assert_eq!(invalid.message(), "unrecognized rollback option next");
     server.stop().await;

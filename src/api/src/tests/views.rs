@@ -150,6 +150,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
             updated: NOW,
             current: revision_id(1),
             previous: None,
+            before_last_write: None,
             rolled_back: false,
             ports: vec![port(30000)],
         },
@@ -157,7 +158,8 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         effective: revision_id(1),
         spec_json: spec_json(name, replicas, "greeter:1"),
         spec: Arc::new(spec(name, replicas, "greeter:1")),
-        previous_json: None,
+        previous: None,
+        rollback_json: None,
         rollout: None,
         running: replicas,
         desired: replicas,
@@ -188,6 +190,7 @@ pub fn revisions(view: &ServiceView) -> Vec<RevisionView> {
     let revision = |number: u16, image: &str| RevisionView {
         revision: Revision {
             service: view.service.id,
+            service_public_id: view.service.public_id(),
             id: revision_id(number),
             spec_json: spec_json(&view.service.name, 2, image),
             registry_auth: Some("c2VjcmV0".to_owned()),
@@ -209,6 +212,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
     status.container_id = Some("76ef44724c03".to_owned());
     status.pid = Some(16905);
     TaskView {
+        service_id: service.service.public_id(),
         task: Task {
             id,
             service: service.service.id,

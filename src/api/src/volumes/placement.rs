@@ -50,7 +50,7 @@ pub fn group<'a>(snapshot: &'a Snapshot, volume: &'a VolumeView) -> Vec<&'a Volu
         // The first slot stands for a service that is scaled to zero.
         let tasks = snapshot.tasks.iter().filter(|view| view.task.service == service.id);
         let slots: BTreeSet<Slot> = tasks.map(|view| view.task.slot).chain([Slot::Replica(1)]).collect();
-        claims_by_slot.extend(slots.into_iter().map(|slot| spec.volume_claims(spec, service.id, slot)));
+        claims_by_slot.extend(slots.into_iter().map(|slot| spec.volume_claims(spec, service.public_id(), slot)));
     }
     let (mut group, mut next) = (vec![volume], 0);
     while let Some(member) = group.get(next).copied() {

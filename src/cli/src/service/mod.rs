@@ -351,7 +351,7 @@ async fn roll_back(
     let current = fetch_service(service, client).await?;
     let id = &current.id;
     if to.is_none() && current.update_state().is_some_and(UpdateState::is_rollback) {
-        let image = current.previous_spec.as_ref().map_or("", ServiceSpec::image);
+        let image = current.rollback_spec().map_or("", ServiceSpec::image);
         console.note(&format!(
             "{service} was already rolled back, so this rollback returns it to {image}; list other revisions with: peer service history {service}"
         ));

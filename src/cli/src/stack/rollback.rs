@@ -18,7 +18,7 @@ fn deploy_stamp(spec: &ServiceSpec) -> Option<Timestamp> {
 
 /// Returns the deploy timestamps of the service's current and previous specs.
 fn deploy_stamps(service: &Service) -> [Option<Timestamp>; 2] {
-    [deploy_stamp(&service.spec), service.previous_spec.as_ref().and_then(deploy_stamp)]
+    [deploy_stamp(&service.spec), service.rollback_spec().and_then(deploy_stamp)]
 }
 
 /// The state of a service relative to one deploy.
@@ -73,7 +73,7 @@ pub async fn revert_deploy(
                 ));
                 continue;
             }
-            DeployState::AsDeployed if service.previous_spec.is_none() => {
+            DeployState::AsDeployed if service.rollback_spec().is_none() => {
                 console.note(&format!(
                     "service {name} has no earlier revision: skipped; to remove it: peer service rm {name}"
                 ));

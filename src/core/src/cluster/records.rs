@@ -1,6 +1,6 @@
 //! Lookups in the store that several components share.
 
-use peer_model::ids::{NodeId, ObjectId, ServiceId};
+use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use peer_model::node::{NodeDescription, NodeSpec};
@@ -31,6 +31,10 @@ pub trait StoreExt {
     /// Returns the revision that the service should run: the target of an automatic rollback, or
     /// else the operator's choice.
     fn effective_revision(&self, service: &Service) -> RevisionId;
+
+    /// Returns the public id of a task's service. A task that outlives its service keeps that
+    /// service's id, even if a new service has the same name.
+    fn public_service_id(&self, task: &Task) -> PublicId;
 
     /// Returns when the lease was acquired in `term`. A new leader first rewrites the unchanged
     /// voter set, so that record's timestamp gives the time. Returns `None` if a later change of
@@ -134,6 +138,14 @@ impl StoreExt for Store {
         // Another node may have deleted the rollback target. See `pause_if_rollback_target_missing`
         // in `peer-orchestrator`.
         target.filter(|target| self.revision(service.id, *target).is_some()).unwrap_or(service.current)
+    }
+
+    fn public_service_id(&self, task: &Task) -> PublicId {
+        // A live task can run a revision of a concurrent creation that lost.
+        let owns = |service: &&Service| task.desired.is_live() || !service.is_revision_of_predecessor(task.revision);
+        let of_revision = || Some(self.revision(task.service, task.revision)?.service_public_id);
+        let known = self.service(task.service).filter(owns).map(Service::public_id).or_else(of_revision);
+        known.unwrap_or_else(|| task.service.public(WallTime(0)))
     }
 
     fn lease_acquired_at(&self, term: Term) -> Option<WallTime> {

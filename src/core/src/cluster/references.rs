@@ -43,7 +43,7 @@ impl<'a> Resolver<'a> {
         let container = &spec.task.container;
         match kind {
             ObjectKind::Network => container.networks.iter().any(|n| self.network_id(n) == id),
-            kind => container.files.iter().any(|file| file.kind == kind && file.object == id),
+            kind => container.files.iter().any(|file| file.kind == kind && file.id.object() == id),
         }
     }
 
@@ -54,7 +54,7 @@ impl<'a> Resolver<'a> {
 
     /// Returns true if the file's content is a template.
     pub fn is_template(&self, file: &FileRef) -> bool {
-        let object = self.store.get(&Key::Object(file.kind, file.object));
+        let object = self.store.get(&Key::Object(file.kind, file.id.object()));
         matches!(object, Some(Value::Object(object)) if object.is_template())
     }
 
@@ -100,7 +100,7 @@ impl<'a> Resolver<'a> {
     }
 
     fn resolve_file(&self, file: &FileRef) -> Option<ResolvedFile> {
-        let record = self.store.record(&Key::Object(file.kind, file.object))?;
+        let record = self.store.record(&Key::Object(file.kind, file.id.object()))?;
         let content = match &record.value {
             Some(Value::Object(object)) if file.kind == ObjectKind::Secret => {
                 FileContent::Encrypted(object.data.clone())

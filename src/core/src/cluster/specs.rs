@@ -57,7 +57,7 @@ impl SpecCache {
             return Vec::new();
         };
         let current = store.service(task.service).and_then(|service| self.get(store.effective_revision(service)));
-        spec.volume_claims(current.unwrap_or(spec), task.service, task.slot)
+        spec.volume_claims(current.unwrap_or(spec), store.public_service_id(task), task.slot)
     }
 
     /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its

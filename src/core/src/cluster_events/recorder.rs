@@ -8,7 +8,7 @@
 use super::builder::EventBuilder;
 use super::{ClusterEvent, ClusterEventKind, StartTime, change_id};
 use crate::cluster::{ClusterState, StoreExt};
-use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TaskId};
 use peer_model::node::{Availability, EngineState, Liveness, NodeDescription};
 use peer_model::object::ObjectKind;
 use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
@@ -41,7 +41,7 @@ pub struct EventRecorder {
     services: BTreeMap<ServiceId, ServiceSnapshot>,
     rollouts: BTreeMap<ServiceId, Rollout>,
     tasks: BTreeMap<TaskId, TaskSnapshot>,
-    objects: BTreeMap<(ObjectKind, ObjectId), (String, Hlc)>,
+    objects: BTreeMap<(ObjectKind, ObjectId), (PublicId, String, Hlc)>,
     /// The term of the voter set record that the previous generation persisted.
     boot_term: Term,
     /// True once another node has been seen as the leader in a term other than `boot_term`. Every
@@ -65,6 +65,7 @@ struct NodeSnapshot {
 
 #[derive(Clone, PartialEq, Eq)]
 struct ServiceSnapshot {
+    id: PublicId,
     name: String,
     current: RevisionId,
     replicas: Option<u32>,
@@ -74,6 +75,7 @@ struct ServiceSnapshot {
 #[derive(Clone, PartialEq, Eq)]
 struct TaskSnapshot {
     service: ServiceId,
+    service_public_id: PublicId,
     revision: RevisionId,
     slot: Slot,
     node: Option<NodeId>,
@@ -220,13 +222,12 @@ impl EventRecorder {
     }
 
     fn service_events(&mut self, cluster: &ClusterState, id: ServiceId) -> Vec<EventBuilder> {
+        let removal = |old: ServiceSnapshot| {
+            EventBuilder::new(ClusterEventKind::Service, "remove", old.id).with("name", old.name)
+        };
         let Some(service) = cluster.store.service(id) else {
-            let removed = self.services.remove(&id);
             self.rollouts.remove(&id);
-            return removed
-                .map(|old| EventBuilder::new(ClusterEventKind::Service, "remove", id).with("name", old.name))
-                .into_iter()
-                .collect();
+            return self.services.remove(&id).map(removal).into_iter().collect();
         };
         // If the revision has not arrived yet, its arrival triggers this function again.
         let Some(spec) = cluster.specs.get(service.current) else { return Vec::new() };
@@ -236,17 +237,28 @@ impl EventRecorder {
             Mode::Global | Mode::GlobalJob => None,
         };
         let image = spec.task.container.image.clone();
-        let current = ServiceSnapshot { name: service.name.clone(), current: service.current, replicas, image };
+        let current = ServiceSnapshot {
+            id: service.public_id(),
+            name: service.name.clone(),
+            current: service.current,
+            replicas,
+            image,
+        };
         let old = self.services.insert(id, current.clone());
         if old.as_ref() == Some(&current) {
             return Vec::new();
         }
-        let action = if old.is_some() { "update" } else { "create" };
-        let event = EventBuilder::new(ClusterEventKind::Service, action, id)
+        // This node may not have seen the removal that came before a new creation.
+        let is_update = old.as_ref().is_some_and(|old| old.id == current.id);
+        let action = if is_update { "update" } else { "create" };
+        let event = EventBuilder::new(ClusterEventKind::Service, action, current.id)
             .with("name", &current.name)
             .with("change", change_id(current.current))
             .with("by", hostname_or_empty(cluster, current.current.author));
-        let Some(old) = old else { return vec![event] };
+        let old = match old {
+            Some(old) if is_update => old,
+            removed => return removed.map(removal).into_iter().chain([event]).collect(),
+        };
         vec![event.with_change(REPLICAS, old.replicas, current.replicas).with_change(
             IMAGE,
             Some(old.image),
@@ -261,13 +273,14 @@ impl EventRecorder {
             return Vec::new();
         };
         let old = self.rollouts.insert(id, rollout.clone());
-        let name = cluster.store.service(id).map(|service| service.name.clone()).unwrap_or_default();
+        let Some(service) = cluster.store.service(id) else { return Vec::new() };
+        let (id, name) = (service.public_id(), &service.name);
         // Only a finished rollout has a duration.
         let seconds = rollout.completed.map(|end| end.since(rollout.started).as_secs_f64());
         let rollout_event = |action| {
             EventBuilder::new(ClusterEventKind::Rollout, action, id)
                 .with("seconds", seconds.map(|seconds| format!("{seconds:.3}")).unwrap_or_default())
-                .with("name", &name)
+                .with("name", name)
                 .with("change", change_id(rollout.to))
                 .with("message", &rollout.message)
                 .with("total", rollout.total)
@@ -284,9 +297,11 @@ impl EventRecorder {
         match old {
             Some(old) if old.to == rollout.to && old.state == rollout.state => failures,
             old => {
-                let update = EventBuilder::new(ClusterEventKind::Service, "update", id)
-                    .with("name", &name)
-                    .with_change(UPDATE, old.map(|old| old.state.as_str()), Some(rollout.state.as_str()));
+                let update = EventBuilder::new(ClusterEventKind::Service, "update", id).with("name", name).with_change(
+                    UPDATE,
+                    old.map(|old| old.state.as_str()),
+                    Some(rollout.state.as_str()),
+                );
                 failures.into_iter().chain([update, rollout_event(rollout.state.as_str())]).collect()
             }
         }
@@ -300,6 +315,12 @@ impl EventRecorder {
         let status = cluster.store.status(id);
         let current = TaskSnapshot {
             service: task.service,
+            // The id must not change when the revision of a removed service is deleted.
+            service_public_id: self
+                .tasks
+                .get(&id)
+                .filter(|_| cluster.store.revision(task.service, task.revision).is_none())
+                .map_or_else(|| cluster.store.public_service_id(task), |old| old.service_public_id),
             revision: task.revision,
             slot: task.slot,
             node: task.node,
@@ -326,19 +347,18 @@ impl EventRecorder {
     }
 
     fn object_events(&mut self, cluster: &ClusterState, kind: ObjectKind, id: ObjectId) -> Vec<EventBuilder> {
+        let event = |action, (id, name, _): &(PublicId, String, Hlc)| {
+            EventBuilder::new(kind.into(), action, id).with("name", name)
+        };
         let Some(object) = cluster.store.object(kind, id) else {
-            let removed = self.objects.remove(&(kind, id));
-            return removed
-                .map(|(name, _)| EventBuilder::new(kind.into(), "remove", id).with("name", name))
-                .into_iter()
-                .collect();
+            return self.objects.remove(&(kind, id)).map(|old| event("remove", &old)).into_iter().collect();
         };
         let index = cluster.store.index(&Key::Object(kind, id)).unwrap_or_default();
-        let old = self.objects.insert((kind, id), (object.name.clone(), index));
-        let event_for = |action| vec![EventBuilder::new(kind.into(), action, id).with("name", &object.name)];
-        match old {
-            None => event_for("create"),
-            Some((_, before)) if before != index => event_for("update"),
+        let current = (object.public_id(), object.name.clone(), index);
+        match self.objects.insert((kind, id), current.clone()) {
+            None => vec![event("create", &current)],
+            Some(old) if old.0 != current.0 => vec![event("remove", &old), event("create", &current)],
+            Some(old) if old != current => vec![event("update", &current)],
             Some(_) => Vec::new(),
         }
     }
@@ -417,7 +437,7 @@ fn task_event(cluster: &ClusterState, action: &'static str, id: TaskId, task: &T
     };
     EventBuilder::new(ClusterEventKind::Task, action, id)
         .with("name", name)
-        .with("com.docker.swarm.service.id", task.service)
+        .with("com.docker.swarm.service.id", task.service_public_id)
         .with("com.docker.swarm.service.name", service)
         .with("com.docker.swarm.node.id", task.node.map(|node| node.to_string()).unwrap_or_default())
         .with("node.name", node)

@@ -33,10 +33,13 @@ pub fn collect(
                 // A revision from just before the creation can belong to a concurrent creation, which
                 // the next leader may commit instead.
                 let is_kept = |r: &RevisionId| !s.is_revision_of_predecessor(*r) || is_recent(r.hlc, now);
-                ([Some(s.current), s.previous], revisions.clone().filter(is_kept).count().min(limits::MAX_REVISIONS))
+                (
+                    [Some(s.current), s.previous, s.before_last_write],
+                    revisions.clone().filter(is_kept).count().min(limits::MAX_REVISIONS),
+                )
             }
             None if was_removed_recently(store, service, now) => continue,
-            None => ([None; 2], 0),
+            None => ([None; 3], 0),
         };
         let excess = revisions.len() - history;
         let oldest = revisions.take(excess).filter(|r| !referenced.contains(&Some(*r)) && !in_use.contains(r));

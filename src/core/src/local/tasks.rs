@@ -127,6 +127,7 @@ impl LocalTasks {
         let volumes: Vec<String> = specs.claims(&task, store).into_iter().map(|claim| claim.name).collect();
         let start_blocked = self.start_blocker(&volumes, store);
         let assignment = Assignment {
+            service_id: store.public_service_id(&task),
             task,
             service_name,
             spec,

@@ -159,7 +159,7 @@ impl<'a> Query<'a> {
         }
         for service in store.services() {
             let Some(spec) = specs.get(store.effective_revision(service)) else { continue };
-            for claim in spec.volume_claims(spec, service.id, Slot::Replica(1)) {
+            for claim in spec.volume_claims(spec, service.public_id(), Slot::Replica(1)) {
                 if let Some(view) = views.get_mut(claim.name.as_str()) {
                     view.services.insert(service.name.clone());
                 }
@@ -188,13 +188,15 @@ impl<'a> Query<'a> {
         {
             rollout.message = format!("{}; waiting: {}", rollout.message, counts.unscheduled_reason);
         }
-        let previous = service.previous.and_then(|p| self.cluster.store.revision(service.id, p));
+        let spec_of = |id| Some(self.cluster.store.revision(service.id, id)?.spec_json.clone());
+        let previous = service.before_last_write.filter(|_| effective == service.current);
         let pending = self.pending_note(record);
         Some(ServiceView {
             index: record.write_id().hlc,
             effective,
             spec_json: revision.spec_json.clone(),
-            previous_json: previous.map(|r| r.spec_json.clone()),
+            previous: previous.and_then(|id| Some((id, spec_of(id)?))),
+            rollback_json: service.previous.filter(|id| Some(*id) != previous).and_then(spec_of),
             rollout,
             running: counts.running,
             desired: match spec.mode {
@@ -327,6 +329,7 @@ impl<'a> Query<'a> {
         TaskView {
             index: self.cluster.store.index(&Key::Task(task.id)).unwrap_or_default(),
             status: self.cluster.store.status_of(task).cloned(),
+            service_id: self.cluster.store.public_service_id(task),
             service_name: name.or_else(|| spec.as_ref().map(|s| s.name.clone())).unwrap_or_default(),
             spec_json,
             spec,
@@ -371,7 +374,9 @@ impl<'a> Query<'a> {
     pub fn names(&self) -> Vec<(String, String)> {
         let store = &self.cluster.store;
         let hostname = |node: NodeId| Some((node.to_string(), store.description(node)?.hostname.clone()));
-        let services = store.services().map(|service| (service.id.to_string(), service.name.clone()));
+        let services = store.services().flat_map(|service| {
+            [service.id.to_string(), service.public_id().to_string()].map(|id| (id, service.name.clone()))
+        });
         let task_name = |task: &Task| Some((task.id.to_string(), self.task_name(task.id)?));
         let tasks = store.tasks_on(self.cluster.me()).filter_map(task_name);
         store.nodes().into_iter().filter_map(hostname).chain(services).chain(tasks).collect()

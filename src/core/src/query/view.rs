@@ -1,7 +1,7 @@
 //! Result types of the core's queries. They own their data, so the API can use them outside the
 //! core.
 
-use peer_model::ids::{ClusterId, NodeId, ObjectId, TaskId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, TaskId};
 use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, Subnet};
 use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::object::Object;
@@ -32,8 +32,11 @@ pub struct ServiceView {
     pub spec_json: String,
     /// The parsed form of `spec_json`.
     pub spec: Arc<ServiceSpec>,
-    /// Docker's `PreviousSpec`.
-    pub previous_json: Option<String>,
+    /// The revision that is Docker's `PreviousSpec`, and its spec. As in Swarm, there is none after
+    /// an automatic rollback.
+    pub previous: Option<(RevisionId, String)>,
+    /// The spec of `service.previous`, if that is a different revision than `previous`.
+    pub rollback_json: Option<String>,
     /// The rollout of `service.current`, if any.
     pub rollout: Option<Rollout>,
     /// The number of running tasks, excluding those being stopped and those on nodes that are down.
@@ -92,6 +95,8 @@ pub struct TaskView {
     pub index: Hlc,
     /// The latest status from the task's node, if any.
     pub status: Option<TaskStatus>,
+    /// The public id of the task's service.
+    pub service_id: PublicId,
     /// The name of the task's service, or an empty string if it is unknown.
     pub service_name: String,
     /// Docker's `ServiceSpec` of the task's revision, if its record is available. The tasks of one

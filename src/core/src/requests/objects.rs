@@ -57,7 +57,7 @@ pub fn remove(object: Object, users: Vec<String>) -> Result<ValidatedWrite, Requ
     if !users.is_empty() {
         return Err(RequestError::ObjectInUse { kind, name: object.name, services: users });
     }
-    Ok(ValidatedWrite::new(id, Key::Object(kind, id), vec![(Key::Object(kind, id), None)]))
+    Ok(ValidatedWrite::new(object.public_id(), Key::Object(kind, id), vec![(Key::Object(kind, id), None)]))
 }
 
 /// Returns an existing object.
@@ -69,7 +69,7 @@ pub fn find(kind: ObjectKind, id: ObjectId, store: &Store) -> Result<Object, Req
 /// Returns the write that stores an object.
 pub fn write(object: Object) -> ValidatedWrite {
     let key = Key::Object(object.kind, object.id);
-    ValidatedWrite::new(object.id, key.clone(), vec![(key, Some(Value::Object(object)))])
+    ValidatedWrite::new(object.public_id(), key.clone(), vec![(key, Some(Value::Object(object)))])
 }
 
 fn check_size(kind: ObjectKind, spec_json: &str, data: &[u8]) -> Result<(), RequestError> {

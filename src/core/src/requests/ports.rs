@@ -69,7 +69,7 @@ pub fn assign_ports(
             return Err(RequestError::PortInUse {
                 port: port.published,
                 service: other.name.clone(),
-                id: other.id,
+                id: other.public_id(),
                 mode,
             });
         }

@@ -6,7 +6,7 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::outbox::Outbox;
-use peer_model::ids::{ClusterId, ObjectId, ServiceId};
+use peer_model::ids::{ClusterId, ObjectId, PublicId, ServiceId};
 use peer_model::image::ImageRef;
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{Object, ObjectKind};
@@ -50,7 +50,7 @@ impl<'a> ServiceValidator<'a> {
         if self.store.service(id).is_some() {
             return Err(RequestError::already_exists(ResourceKind::Service, &spec.name));
         }
-        self.check_references(&spec, None)?;
+        self.check_references(&spec, None, None)?;
         let ports = self.assign_ports(id, &spec, &[])?;
         // A removed service of the same name had the same id, and its last tasks may still need its
         // revisions. These revisions are recognized by their timestamps, so the new service must be
@@ -65,11 +65,12 @@ impl<'a> ServiceValidator<'a> {
             updated: now.wall,
             current: revision,
             previous: None,
+            before_last_write: None,
             rolled_back: false,
             ports,
         };
-        let record = Revision { service: id, id: revision, spec_json, registry_auth: auth, created: now.wall };
-        Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings))
+        let record = current_revision(&service, spec_json, auth);
+        Ok(write_service(service, Some(record)).warn(warnings))
     }
 
     /// Validates a service update. `new_object` is an object that the same write creates.
@@ -79,7 +80,7 @@ impl<'a> ServiceValidator<'a> {
         version: Option<Hlc>,
         spec_json: String,
         auth: Option<String>,
-        new_object: Option<ObjectId>,
+        new_object: Option<PublicId>,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let mut service = self.find(id, version)?;
@@ -94,9 +95,12 @@ impl<'a> ServiceValidator<'a> {
         {
             return Err(RequestError::invalid_field("Mode", "service mode change is not allowed"));
         }
-        let unbound = self.spec(id, effective).and_then(|current| self.warn_of_ignored_binding(id, &current, &spec));
-        self.check_references(&spec, new_object)?;
+        let current_spec = self.spec(id, effective);
+        let unbound =
+            current_spec.as_ref().and_then(|old| self.warn_of_ignored_binding(service.public_id(), old, &spec));
+        self.check_references(&spec, current_spec.as_deref(), new_object)?;
         service.ports = self.assign_ports(id, &spec, &service.ports)?;
+        service.before_last_write = Some(effective);
         service.updated = now.wall;
         let old = self.store.revision(id, effective);
         // Do not repeat warnings that were already reported for the previous spec.
@@ -114,9 +118,11 @@ impl<'a> ServiceValidator<'a> {
         // that update.
         let last_working = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
         let last_working = last_working.filter(|from| self.store.revision(id, *from).is_some());
-        // Unlike in Swarm, an update that changes nothing keeps the rollback target.
-        if !paused_or_rolled_back && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
-            return Ok(ValidatedWrite::new(id, Key::Service(id), self.rewrite_with_revision(service)).warn(warnings));
+        // Both of these need a new revision: it retries the update, or runs the job again as in Swarm.
+        let runs_again = paused_or_rolled_back || spec.mode.is_job();
+        // An update that changes nothing keeps the rollback target.
+        if !runs_again && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
+            return Ok(self.rewrite_with_revision(service).warn(warnings));
         }
         // New credentials alone create no revision, because they affect only future pulls. Compare
         // parsed specs, because the docker CLI re-encodes the JSON that it read.
@@ -126,7 +132,7 @@ impl<'a> ServiceValidator<'a> {
             && self.spec(id, effective).as_deref() == Some(&spec)
         {
             let record = Revision { registry_auth: auth, ..old };
-            return Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings));
+            return Ok(write_service(service, Some(record)).warn(warnings));
         }
         // Retrying a paused update with the same spec also keeps the rollback target, so a rollback
         // skips both attempts.
@@ -135,12 +141,12 @@ impl<'a> ServiceValidator<'a> {
         service.previous = last_working.or(service.previous.filter(|_| is_retry)).or(Some(effective));
         service.current = revision;
         service.rolled_back = false;
-        let record = Revision { service: id, id: revision, spec_json, registry_auth: auth, created: now.wall };
-        Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service)).warn(warnings))
+        let record = current_revision(&service, spec_json, auth);
+        Ok(write_service(service, Some(record)).warn(warnings))
     }
 
     /// Returns a warning if the number of replicas in `new` makes the tasks ignore a binding.
-    fn warn_of_ignored_binding(&self, id: ServiceId, old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
+    fn warn_of_ignored_binding(&self, id: PublicId, old: &ServiceSpec, new: &ServiceSpec) -> Option<Warning> {
         let claims = |current| new.volume_claims(current, id, Slot::Replica(1));
         let kept = claims(new);
         let mut dropped = claims(old).into_iter().filter(|claim| !kept.contains(claim));
@@ -171,9 +177,14 @@ impl<'a> ServiceValidator<'a> {
         let Some(spec) = self.spec(id, target).filter(|_| is_available) else {
             return Err(no_previous_spec(&service.name));
         };
-        self.check_references(&spec, None)?;
+        let current_spec = self.spec(id, effective);
+        self.check_references(&spec, current_spec.as_deref(), None)?;
         service.ports = self.assign_ports(id, &spec, &service.ports)?;
-        service.previous = Some(effective);
+        service.before_last_write = Some(effective);
+        // Docker's rollback after an update that changed nothing also changes nothing.
+        if current_spec.as_ref() != Some(&spec) {
+            service.previous = Some(effective);
+        }
         service.rolled_back = true;
         service.updated = now.wall;
         // Two cases need a new revision. The first is a job, because each revision is one run. The
@@ -183,16 +194,16 @@ impl<'a> ServiceValidator<'a> {
         if let Some(old) = self.store.revision(id, target).filter(|_| needs_new_revision).cloned() {
             let revision = Revision { id: self.new_revision(id, now), created: now.wall, ..old };
             service.current = revision.id;
-            return Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(revision, service)));
+            return Ok(write_service(service, Some(revision)));
         }
         service.current = target;
-        Ok(ValidatedWrite::new(id, Key::Service(id), self.rewrite_with_revision(service)))
+        Ok(self.rewrite_with_revision(service))
     }
 
     /// Validates the removal of a service.
     pub fn remove(&self, id: ServiceId) -> Result<ValidatedWrite, RequestError> {
-        self.find(id, None)?;
-        Ok(ValidatedWrite::new(id, Key::Service(id), vec![(Key::Service(id), None)]))
+        let service = self.find(id, None)?;
+        Ok(ValidatedWrite::new(service.public_id(), Key::Service(id), vec![(Key::Service(id), None)]))
     }
 
     /// Updates every service that uses one of the `old` objects to use `object`, which is created
@@ -209,7 +220,7 @@ impl<'a> ServiceValidator<'a> {
             let effective = self.store.effective_revision(&service);
             let Some(spec) = self.spec(service.id, effective) else { continue };
             let Some(revision) = self.store.revision(service.id, effective) else { continue };
-            if !spec.task.container.files.iter().any(|f| f.kind == object.kind && old.contains(&f.object)) {
+            if !spec.task.container.files.iter().any(|f| f.kind == object.kind && old.contains(&f.id.object())) {
                 continue;
             }
             if spec.mode.is_job() {
@@ -219,9 +230,13 @@ impl<'a> ServiceValidator<'a> {
                 warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
                 continue;
             }
-            let spec_json =
-                spec::with_replaced_file_refs(&revision.spec_json, object.kind, old, (object.id, &object.name));
-            let write = self.update(service.id, None, spec_json, None, Some(object.id), now)?;
+            let spec_json = spec::with_replaced_file_refs(
+                &revision.spec_json,
+                object.kind,
+                old,
+                (object.public_id(), &object.name),
+            );
+            let write = self.update(service.id, None, spec_json, None, Some(object.public_id()), now)?;
             changes.extend(write.changes);
             warnings.extend(write.warnings);
         }
@@ -263,17 +278,24 @@ impl<'a> ServiceValidator<'a> {
 
     /// Checks that every object in the spec exists, and that the files are not too large together.
     /// `new_object` is an object that the same write creates.
-    fn check_references(&self, spec: &ServiceSpec, new_object: Option<ObjectId>) -> Result<(), RequestError> {
+    ///
+    /// The id of a removed object does not refer to a new object of the same name, unless the
+    /// `current` spec already has that id. This happens if the object lost to a concurrent creation.
+    fn check_references(
+        &self,
+        spec: &ServiceSpec,
+        current: Option<&ServiceSpec>,
+        new_object: Option<PublicId>,
+    ) -> Result<(), RequestError> {
+        let current = current.map(|spec| &spec.task.container);
         for file in &spec.task.container.files {
-            if new_object != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
-                return Err(RequestError::ReferenceNotFound {
-                    kind: file.kind,
-                    name: file.name.clone(),
-                    id: file.object,
-                });
+            let is_known = current.is_some_and(|current| current.files.iter().any(|known| known.id == file.id));
+            let object = self.store.object(file.kind, file.id.object());
+            if new_object != Some(file.id) && !object.is_some_and(|object| is_known || object.public_id() == file.id) {
+                return Err(RequestError::ReferenceNotFound { kind: file.kind, name: file.name.clone(), id: file.id });
             }
         }
-        let files = spec.task.container.files.iter().filter_map(|file| self.store.object(file.kind, file.object));
+        let files = spec.task.container.files.iter().filter_map(|file| self.store.object(file.kind, file.id.object()));
         let bytes: usize = files.map(|object| object.data.len()).sum();
         if bytes > MAX_SERVICE_FILE_BYTES {
             let reason =
@@ -281,7 +303,10 @@ impl<'a> ServiceValidator<'a> {
             return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec", reason));
         }
         for network in &spec.task.container.networks {
-            if Resolver::new(self.cluster, self.store).network(network).is_none() {
+            let target = &network.target;
+            let is_known = current.is_some_and(|current| current.networks.iter().any(|known| known.target == *target));
+            let is_meant = |object: &Object| object.name == *target || object.public_id().to_string() == *target;
+            if !Resolver::new(self.cluster, self.store).network(network).is_some_and(|o| is_known || is_meant(o)) {
                 return Err(RequestError::not_found(ObjectKind::Network, &network.target));
             }
         }
@@ -290,11 +315,9 @@ impl<'a> ServiceValidator<'a> {
 
     /// Returns a write of the service together with its existing revision. If this write overrides
     /// a concurrent removal of the service, the revision must survive too.
-    fn rewrite_with_revision(&self, service: Service) -> Changes {
-        match self.store.revision(service.id, service.current).cloned() {
-            Some(record) => revision_and_service(record, service),
-            None => vec![(Key::Service(service.id), Some(Value::Service(service)))],
-        }
+    fn rewrite_with_revision(&self, service: Service) -> ValidatedWrite {
+        let revision = self.store.revision(service.id, service.current).cloned();
+        write_service(service, revision)
     }
 
     fn find(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, RequestError> {
@@ -343,7 +366,15 @@ fn no_previous_spec(name: &str) -> RequestError {
     RequestError::NoPreviousSpec { service: name.to_owned() }
 }
 
-fn revision_and_service(revision: Revision, service: Service) -> Changes {
-    let key = Key::Revision(revision.service, revision.id);
-    vec![(key, Some(Value::Revision(revision))), (Key::Service(service.id), Some(Value::Service(service)))]
+/// Returns the record of a revision that was just made the service's current one.
+fn current_revision(service: &Service, spec_json: String, registry_auth: Option<String>) -> Revision {
+    let (id, service_public_id, created) = (service.current, service.public_id(), service.updated);
+    Revision { service: service.id, service_public_id, id, spec_json, registry_auth, created }
+}
+
+fn write_service(service: Service, revision: Option<Revision>) -> ValidatedWrite {
+    let (id, key) = (service.public_id(), Key::Service(service.id));
+    let revision = revision.map(|r| (Key::Revision(r.service, r.id), Some(Value::Revision(r))));
+    let changes = revision.into_iter().chain([(key.clone(), Some(Value::Service(service)))]);
+    ValidatedWrite::new(id, key, changes.collect())
 }

@@ -296,7 +296,7 @@ fn hostname(task: &Task, node: NodeId, spec: &ServiceSpec, store: &Store) -> Opt
     }
     let description = store.description(node)?;
     let context = TemplateContext {
-        service_id: task.service,
+        service_id: store.public_service_id(task),
         service_name: spec.name.clone(),
         service_labels: spec.labels.clone(),
         node_id: node,

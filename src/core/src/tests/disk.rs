@@ -16,7 +16,7 @@ fn write_is_acknowledged_only_when_durable() {
     let [(RequestId(1), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
     assert_eq!(receipt.warnings, []);
     // The reply contains the id of the created service.
-    assert_eq!(receipt.id, node.core.query().services()[0].service.id.to_string());
+    assert_eq!(receipt.id, node.core.query().services()[0].service.public_id().to_string());
 }
 
 #[test]

@@ -11,7 +11,8 @@ fn recreated_service_has_no_history() {
     let service = first.parse().unwrap();
     let before = node.core.query().revisions(service)[0].revision.id;
     node.request(Request::RemoveService { id: service }).unwrap();
-    assert_eq!(node.publish("web", "9902/tcp/host").unwrap().id, first);
+    let second = node.publish("web", "9902/tcp/host").unwrap().id;
+    assert!(second != first && second.parse() == Ok(service));
     assert!(
         node.core.cluster.store.revision(service, before).is_some(),
         "the old revision is kept for tasks that are still stopping"
@@ -23,6 +24,50 @@ fn recreated_service_has_no_history() {
     assert!(matches!(node.request(rollback), Err(io::RequestError::NoPreviousSpec { .. })));
     node.advance(Duration::from_secs(10));
     assert_eq!(node.core.query().revisions(service).len(), 1);
+}
+
+#[test]
+fn id_of_removed_object_does_not_refer_to_its_successor() {
+    for (kind, template) in [
+        (
+            ObjectKind::Config,
+            r#"{"ContainerSpec": {"Image": "nginx", "Configs": [{"ConfigID": "OBJECT", "ConfigName": "a", "File": {}}]}}"#,
+        ),
+        (ObjectKind::Network, r#"{"ContainerSpec": {"Image": "nginx"}, "Networks": [{"Target": "OBJECT"}]}"#),
+    ] {
+        let mut node = SingleNode::new_leader();
+        let create = || Request::CreateObject { kind, spec_json: r#"{"Name": "a"}"#.into(), data: Vec::new() };
+        let first = node.request(create()).unwrap().id;
+        node.request(Request::RemoveObject { kind, id: first.parse().unwrap() }).unwrap();
+        node.advance(Duration::from_millis(1));
+        let second = node.request(create()).unwrap().id;
+        assert_ne!(first, second);
+        let service = |id: &str| Request::CreateService {
+            spec_json: format!(r#"{{"Name": "web", "TaskTemplate": {}}}"#, template.replace("OBJECT", id)),
+            auth: None,
+        };
+        let error = node.request(service(&first)).unwrap_err();
+        assert!(matches!(error, RequestError::ReferenceNotFound { .. } | RequestError::NotFound(_)), "{error}");
+        node.request(service(&second)).unwrap();
+    }
+}
+
+#[test]
+fn update_without_change_replaces_previous_spec_but_not_rollback_target() {
+    let mut node = SingleNode::new_leader();
+    let id = node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap().id.parse().unwrap();
+    let newer = SPEC.replace("nginx", "nginx:2");
+    for _ in 0..2 {
+        node.request(Request::UpdateService { id, version: None, spec_json: newer.clone(), auth: None }).unwrap();
+    }
+    let view = node.core.query().service(id).unwrap();
+    let (previous, previous_json) = view.previous.unwrap();
+    assert_eq!((previous_json, view.rollback_json.as_deref()), (newer.clone(), Some(SPEC)));
+
+    node.request(Request::RollbackService { id, version: None, to: Some(previous) }).unwrap();
+    assert_eq!(node.core.query().service(id).unwrap().spec_json, newer);
+    node.request(Request::RollbackService { id, version: None, to: None }).unwrap();
+    assert_eq!(node.core.query().service(id).unwrap().spec_json, SPEC);
 }
 
 /// Regression: after two failed updates, a rollback returned to the first failed revision.
@@ -97,11 +142,12 @@ fn object_rotation_updates_all_services_atomically() {
         spec_json: object("motd"),
         data: b"1".to_vec(),
     });
-    let old: ObjectId = created.unwrap().id.parse().unwrap();
+    let old_id = created.unwrap().id;
+    let old: ObjectId = old_id.parse().unwrap();
     let spec_with_config = |name: &str| {
         format!(
             r#"{{"Name": "{name}", "TaskTemplate": {{"ContainerSpec": {{"Image": "nginx", "Configs": [
-                {{"ConfigID": "{old}", "ConfigName": "motd", "File": {{"Name": "/motd", "UID": "7"}}}}]}}}}}}"#
+                {{"ConfigID": "{old_id}", "ConfigName": "motd", "File": {{"Name": "/motd", "UID": "7"}}}}]}}}}}}"#
         )
     };
     for name in ["a", "b"] {

@@ -10,8 +10,8 @@ use peer_model::object::ResolvedNetwork;
 use serde::Deserialize;
 use std::collections::HashMap;
 
-/// Label that records a bridge's settings. A network's id is derived from its name, so the id
-/// cannot identify a recreated network.
+/// Label that records a bridge's settings. The id in a bridge's labels is derived from the
+/// network's name, so it cannot identify a recreated network.
 pub const LABEL_SETTINGS: &str = "peer.network.settings";
 /// Label that records the range from which the engine takes the addresses of standalone containers.
 /// Only bridges that are connected to the router have it.

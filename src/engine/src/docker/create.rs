@@ -163,7 +163,7 @@ fn labels(owner: ContainerOwner, plan: &ContainerPlan) -> HashMap<String, String
         (LABEL_NODE, owner.node.to_string()),
         (LABEL_TASK, plan.task.to_string()),
         (LABEL_ATTEMPT, plan.attempt.to_string()),
-        (LABEL_SERVICE, plan.service.to_string()),
+        (LABEL_SERVICE, plan.context.service_id.to_string()),
         (drift::LABEL_NAME, plan.name.clone()),
         (drift::LABEL_NETWORKS, drift::networks_label(&plan.networks)),
     ];
@@ -258,7 +258,7 @@ fn non_empty_map(from: &BTreeMap<String, String>) -> Option<HashMap<String, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
+    use peer_model::ids::{ClusterId, NodeId, ObjectId, PublicId, ServiceId, TaskId};
     use peer_model::spec::template::TemplateContext;
     use peer_model::spec::{
         DnsConfig, HardwareAccess, LogDriver, Placement, Protocol, PublishMode, RestartPolicy as SpecRestart, TaskSpec,
@@ -346,7 +346,7 @@ mod tests {
             files: Vec::new(),
             networks: vec![network("front", &["web", "tasks.web"]), network("back", &["web"])],
             context: TemplateContext {
-                service_id: ServiceId::from_u128(1),
+                service_id: PublicId::from_u128(1),
                 service_name: "web".into(),
                 service_labels: BTreeMap::new(),
                 node_id: NodeId::from_u128(8),

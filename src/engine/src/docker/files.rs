@@ -226,7 +226,7 @@ fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::ids::ObjectId;
+    use peer_model::ids::PublicId;
     use peer_model::object::{FileContent, ObjectKind};
 
     fn resolved(content: FileContent) -> ResolvedFile {
@@ -234,7 +234,7 @@ mod tests {
         let group = rustix::process::getegid().as_raw();
         let file = FileRef {
             kind: ObjectKind::Secret,
-            object: ObjectId::from_u128(1),
+            id: PublicId::from_u128(1),
             name: "token".into(),
             target: "/run/secrets/token".into(),
             uid: user,

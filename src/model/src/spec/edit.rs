@@ -4,7 +4,7 @@
 //! unchanged, although `parse` never accepts such text.
 
 use super::json_cursor::find_key;
-use crate::ids::ObjectId;
+use crate::ids::{ObjectId, PublicId};
 use crate::object::ObjectKind;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ pub fn with_replaced_file_refs(
     spec_json: &str,
     kind: ObjectKind,
     old: &BTreeSet<ObjectId>,
-    new: (ObjectId, &str),
+    new: (PublicId, &str),
 ) -> String {
     let (list, id_key, name_key) = match kind {
         ObjectKind::Config => ("Configs", "ConfigID", "ConfigName"),

@@ -40,7 +40,7 @@ fn parse_file_ref(item: &JsonCursor<'_>, kind: ObjectKind) -> Result<FileRef, Sp
     };
     item.field("Runtime")?.reject_if_set("configs for the runtime (credential specs) are")?;
     let (id, file) = (item.field(id_key)?, item.field("File")?);
-    let object = id
+    let public_id = id
         .text()?
         .parse()
         .map_err(|_| id.error(format!("{} is not the id of a {}", quoted(id.text().unwrap_or("")), kind.as_str())))?;
@@ -62,7 +62,7 @@ fn parse_file_ref(item: &JsonCursor<'_>, kind: ObjectKind) -> Result<FileRef, Sp
     };
     Ok(FileRef {
         kind,
-        object,
+        id: public_id,
         target: parse_target(&file.field("Name")?, kind, &name)?,
         name,
         uid: owner("UID")?,

@@ -4,7 +4,7 @@
 use super::json_cursor::quoted;
 use super::template::{self, TemplateContext};
 use super::{Mode, Mount, MountKind, Order, ServiceSpec, SpecError};
-use crate::ids::{NodeId, ServiceId, TaskId};
+use crate::ids::{NodeId, PublicId, TaskId};
 use crate::task::Slot;
 use crate::volume::is_valid_volume_name;
 use peer_api_types::{Warning, WarningCode};
@@ -76,7 +76,7 @@ impl ServiceSpec {
     ///
     /// `self` is the spec of the task's revision. `current` is the service's effective spec, whose
     /// mode and labels can change without replacing the task.
-    pub fn volume_claims(&self, current: &ServiceSpec, service: ServiceId, slot: Slot) -> Vec<VolumeClaim> {
+    pub fn volume_claims(&self, current: &ServiceSpec, service: PublicId, slot: Slot) -> Vec<VolumeClaim> {
         let is_single = match current.mode {
             Mode::Replicated(tasks) | Mode::ReplicatedJob { total: tasks, .. } => tasks <= 1,
             Mode::Global | Mode::GlobalJob => return Vec::new(),
@@ -95,7 +95,7 @@ impl ServiceSpec {
         self.task.container.mounts.iter().filter_map(claim).collect()
     }
 
-    fn expand_for_slot(&self, text: &str, service_id: ServiceId, slot: Slot) -> Option<String> {
+    fn expand_for_slot(&self, text: &str, service_id: PublicId, slot: Slot) -> Option<String> {
         if !text.contains("{{") {
             return Some(text.to_owned());
         }
@@ -116,7 +116,7 @@ impl ServiceSpec {
 
     /// Returns true if the tasks write to a volume that is bound to their node.
     pub fn binds_volumes(&self) -> bool {
-        self.volume_claims(self, ServiceId::from_u128(0), Slot::Replica(1)).iter().any(|claim| claim.is_writable)
+        self.volume_claims(self, PublicId::from_u128(0), Slot::Replica(1)).iter().any(|claim| claim.is_writable)
     }
 
     fn writes_to(&self, storage: Storage) -> bool {
@@ -143,7 +143,7 @@ impl ServiceSpec {
         let by_default = || replicas >= 2 && !has_data && !self.has_task_identity();
         self.flag_label(STATELESS_LABEL).unwrap_or_else(by_default)
             && self.task.container.stop_after_disconnect.is_none()
-            && self.volume_claims(self, ServiceId::from_u128(0), Slot::Replica(1)).is_empty()
+            && self.volume_claims(self, PublicId::from_u128(0), Slot::Replica(1)).is_empty()
     }
 }
 
@@ -221,7 +221,7 @@ mod tests {
         ];
         for (replicas, mount, expected) in cases {
             let (spec, warnings) = parse(replicas, mount.clone(), json!({})).unwrap();
-            let claims = spec.volume_claims(&spec, ServiceId::from_u128(1), Slot::Replica(2));
+            let claims = spec.volume_claims(&spec, PublicId::from_u128(1), Slot::Replica(2));
             assert_eq!(claims.first().map(|claim| claim.name.as_str()), expected, "{mount}");
             assert_eq!(warnings.len(), usize::from(expected.is_some()), "start-first with {mount}");
         }

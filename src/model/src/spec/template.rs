@@ -8,7 +8,7 @@
 //! in advance, so errors are reported when the spec is parsed.
 
 use super::json_cursor::quoted;
-use crate::ids::{NodeId, ServiceId, TaskId};
+use crate::ids::{NodeId, PublicId, TaskId};
 use crate::limits::{MAX_SPEC_BYTES, MAX_TEMPLATE_STEPS};
 use crate::task::Slot;
 pub use go_template::CustomError;
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TemplateContext {
     /// `.Service.ID`
-    pub service_id: ServiceId,
+    pub service_id: PublicId,
     /// `.Service.Name`
     pub service_name: String,
     /// `.Service.Labels`
@@ -230,7 +230,7 @@ mod tests {
 
     fn context() -> TemplateContext {
         TemplateContext {
-            service_id: ServiceId::from_u128(1),
+            service_id: PublicId::from_u128(1),
             service_name: "web".into(),
             service_labels: BTreeMap::from([("tier".into(), "front".into()), ("a.b c".into(), "dotted".into())]),
             node_id: NodeId::from_u128(2),

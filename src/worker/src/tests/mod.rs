@@ -9,7 +9,7 @@ mod shutdown;
 
 use super::*;
 use fake_engine::FakeEngine;
-use peer_model::ids::{ClusterId, NodeId, ServiceId};
+use peer_model::ids::{ClusterId, NodeId, PublicId, ServiceId};
 use peer_model::invariants;
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::record::{Hlc, RevisionId};
@@ -64,6 +64,7 @@ pub(super) fn publishing(port: u16) -> ServiceSpec {
 
 pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> Assignment {
     Assignment {
+        service_id: PublicId::from_u128(5),
         task: Task {
             id: task_id(id),
             service: ServiceId::from_u128(5),
