@@ -108,10 +108,8 @@ async fn job_completes_once_and_reruns_on_update() {
     let first = task_ids("five").await;
     assert_eq!(first.len(), 5, "{first:?}");
     assert!(first.iter().all(|task| task.ends_with("|Complete")), "{first:?}");
-    // An update runs the job again, unless the update changes nothing.
-    cli.run(2, "service update --label-rm nothing five").await;
-    assert_eq!(task_ids("five").await, first);
-    let output = cli.run(2, "service update --force five").await;
+    // As in Swarm, every update runs the job again, even one that changes nothing.
+    let output = cli.run(2, "service update --label-rm nothing five").await;
     assert!(output.contains("job complete"), "{output}");
     let second = task_ids("five").await;
     assert!(second.len() == 5 && second.is_disjoint(&first), "{first:?} {second:?}");

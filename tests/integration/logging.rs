@@ -183,7 +183,7 @@ async fn default_logs_name_all_ids_and_contain_no_debug_syntax() {
     run("service rm web").await;
     wait_until("all tasks are gone", async || second.get("/tasks").await == json!([])).await;
 
-    for expected in ["(node3)", "(web)", "(web.", "voter set changed", "failed to connect"] {
+    for expected in ["(node3)", r#"service="web""#, "(web.", "voter set changed", "failed to connect"] {
         assert!(log(1).contains(expected), "{expected}: {}", log(1));
     }
     for number in 1..=3 {

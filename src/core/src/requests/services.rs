@@ -118,7 +118,7 @@ impl<'a> ServiceValidator<'a> {
         // that update.
         let last_working = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
         let last_working = last_working.filter(|from| self.store.revision(id, *from).is_some());
-        // Both of these need a new revision: it retries the update, or runs the job again as in Swarm.
+        // A new revision retries a failed update. It also runs a job again, as every update does in Swarm.
         let runs_again = paused_or_rolled_back || spec.mode.is_job();
         // An update that changes nothing keeps the rollback target.
         if !runs_again && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
@@ -127,8 +127,7 @@ impl<'a> ServiceValidator<'a> {
         // New credentials alone create no revision, because they affect only future pulls. Compare
         // parsed specs, because the docker CLI re-encodes the JSON that it read.
         let old = old.cloned();
-        if let Some(old) =
-            old.filter(|old| !paused_or_rolled_back && effective == service.current && old.registry_auth != auth)
+        if let Some(old) = old.filter(|old| !runs_again && effective == service.current && old.registry_auth != auth)
             && self.spec(id, effective).as_deref() == Some(&spec)
         {
             let record = Revision { registry_auth: auth, ..old };
