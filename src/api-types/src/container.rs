@@ -50,7 +50,7 @@ lossless_struct! {
         pub secrets: Option<Vec<SecretReference>> = "Secrets",
         /// The configs to mount as files.
         pub configs: Option<Vec<ConfigReference>> = "Configs",
-        /// The isolation technology on Windows. Only `default` is supported.
+        /// The isolation technology on Windows. Only `default` can run on Linux.
         pub isolation: Option<String> = "Isolation",
         /// Kernel parameters.
         pub sysctls: Option<StringMap> = "Sysctls",
@@ -68,6 +68,8 @@ lossless_struct! {
 lossless_struct! {
     /// The security options of a container.
     pub struct Privileges {
+        /// The source of a managed service account on Windows: `File`, `Registry` or `Config`.
+        pub credential_spec: Option<StringMap> = "CredentialSpec",
         /// The SELinux label.
         pub selinux_context: Option<SelinuxContext> = "SELinuxContext",
         /// The seccomp profile.
@@ -172,6 +174,8 @@ lossless_struct! {
     pub struct ConfigReference {
         /// The file in the container.
         pub file: Option<FileTarget> = "File",
+        /// Set to `{}`, instead of `file`, if the config is a credential spec.
+        pub runtime: Option<StringMap> = "Runtime",
         /// The ID of the config.
         pub id: Option<String> = "ConfigID",
         /// The name of the config.

@@ -98,7 +98,7 @@ pub struct ErrorBody {
     #[serde(rename = "PeerCode", skip_serializing_if = "Option::is_none")]
     pub code: Option<ErrorCode>,
     /// The JSON path of the invalid field, such as `EndpointSpec.Ports[0].Protocol`. If it is set,
-    /// `message` has the form `<field>: <reason>`.
+    /// [`Self::plain_message`] has the form `<field>: <reason>`.
     #[serde(rename = "PeerField", skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// The object that is missing or already exists.
@@ -138,7 +138,7 @@ impl ErrorBody {
 
     /// Returns the JSON path and the reason, if the error is about one field.
     pub fn field_and_reason(&self) -> Option<(&str, &str)> {
-        field_and_reason(self.field.as_deref(), &self.message)
+        field_and_reason(self.field.as_deref(), self.plain_message())
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{EndpointSpec, PortConfig, ServiceSpec, Version};
 /// A service.
 ///
 /// Clients use the default type parameters. The server substitutes raw JSON, so that it returns a
-/// stored spec exactly as it was submitted.
+/// spec in its canonical form.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Service<S = ServiceSpec, E = EndpointSpec> {

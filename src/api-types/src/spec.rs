@@ -22,6 +22,8 @@ lossless_struct! {
         pub update_config: Option<UpdateConfig> = "UpdateConfig",
         /// How a rollback replaces tasks.
         pub rollback_config: Option<UpdateConfig> = "RollbackConfig",
+        /// Deprecated. These networks apply if [`TaskSpec::networks`] is empty.
+        pub networks: Option<Vec<NetworkAttachmentConfig>> = "Networks",
         /// The published ports.
         pub endpoint_spec: Option<EndpointSpec> = "EndpointSpec",
     }
@@ -336,6 +338,8 @@ lossless_struct! {
         pub target: Option<String> = "Target",
         /// Additional DNS names of the service on this network.
         pub aliases: Option<Vec<String>> = "Aliases",
+        /// Options for the interface of each task on this network.
+        pub driver_opts: Option<StringMap> = "DriverOpts",
     }
 }
 

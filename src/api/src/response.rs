@@ -108,7 +108,7 @@ fn docker_prefix(error: &RequestError) -> &'static str {
     match error {
         RequestError::OutOfSequence => "rpc error: code = Unknown desc = ",
         RequestError::AlreadyExists(resource) => match resource.kind {
-            ResourceKind::Service => "name conflicts with an existing object: ",
+            ResourceKind::Service => "rpc error: code = AlreadyExists desc = name conflicts with an existing object: ",
             ResourceKind::Network => "",
             _ => "rpc error: code = AlreadyExists desc = ",
         },

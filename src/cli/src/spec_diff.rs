@@ -3,6 +3,7 @@
 
 use peer_api_types::{ResolutionMode, ServiceSpec, omit_empty};
 use peer_compose::DEPLOY_STAMP_LABEL;
+use peer_model::spec::CanonicalSpec;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,12 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec, networks: &BTreeMap<Str
     changed_paths.map(difference).collect()
 }
 
-/// Compares two specs without normalizing them, but treats null, `{}` and `[]` as absent.
+/// Returns the spec as the server would return it, or unchanged if the server would refuse it.
+fn canonical(spec: Value) -> Value {
+    CanonicalSpec::from_stored(&spec.to_string()).map_or(spec, |canonical| json!(canonical))
+}
+
+/// Compares the canonical forms of two specs, and treats null, `{}` and `[]` as absent.
 pub fn equal_ignoring_empty(a: &ServiceSpec, b: &ServiceSpec) -> bool {
     fn prune(value: Value) -> Option<Value> {
         match value {
@@ -49,12 +55,15 @@ pub fn equal_ignoring_empty(a: &ServiceSpec, b: &ServiceSpec) -> bool {
             other => Some(other),
         }
     }
-    prune(json!(a)) == prune(json!(b))
+    let [a, b] = [a, b].map(|spec| prune(json!(spec)).map(canonical));
+    a == b
 }
 
 /// Removes the fields that must not affect the comparison: the deployment timestamp label, the
 /// image's platforms, empty values and defaults.
-fn normalize(mut spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
+fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
+    let mut spec = serde_json::from_value(canonical(json!(spec))).unwrap_or(spec);
+    migrate_networks(&mut spec);
     if let Some(labels) = &mut spec.labels {
         labels.remove(DEPLOY_STAMP_LABEL);
     }
@@ -76,6 +85,14 @@ fn normalize(mut spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Valu
     let mode = ServiceSpec { mode: spec.mode.take(), ..Default::default() };
     let parts = [strip_empty(json!(spec)), json!(mode)];
     parts.iter().filter_map(Value::as_object).flat_map(Clone::clone).collect()
+}
+
+/// Moves the deprecated list of networks at the top level into the task template, unless that has
+/// its own.
+pub fn migrate_networks(spec: &mut ServiceSpec) {
+    if let Some(networks) = spec.networks.take() {
+        spec.task_mut().networks.get_or_insert(networks);
+    }
 }
 
 /// Fields for which zero or false differs from unset. For example, an unset restart delay means

@@ -2,7 +2,7 @@
 //!
 //! Without these tables, clap would suggest an unrelated flag with a similar name. A test checks
 //! that every flag that the Docker compatibility documentation lists as refused is rejected by
-//! name. `--isolation` is a regular flag instead, because its value `default` is accepted.
+//! name.
 
 use super::error::CliError;
 use clap::Command;
@@ -49,12 +49,6 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
         flags: &["--role"],
         reason: "there are no roles: every node accepts all commands and can become the leader",
         alternative: "to find the current leader, see the MANAGER STATUS column of: peer node ls",
-    },
-    UnsupportedFlags {
-        commands: CREATE_AND_UPDATE,
-        flags: &["--credential-spec"],
-        reason: "this flag only applies to Windows containers",
-        alternative: "remove the flag",
     },
     UnsupportedFlags {
         commands: &["secret create"],

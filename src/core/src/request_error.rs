@@ -211,7 +211,7 @@ impl RequestError {
 
     /// Returns the error for the field of a service spec at the JSON path `field`.
     pub fn invalid_field(field: &str, reason: impl Into<String>) -> Self {
-        Self::InvalidSpec(SpecError { field: field.to_owned(), reason: reason.into() })
+        Self::InvalidSpec(SpecError::new(field, reason.into()))
     }
 
     /// Returns the error for a port that cannot be published.

@@ -221,6 +221,8 @@ pub struct NetworkRef {
     pub target: String,
     /// Additional DNS names of the container on this network.
     pub aliases: Vec<String>,
+    /// Options for the container's interface on this network, which the engine interprets.
+    pub driver_options: BTreeMap<String, String>,
 }
 
 /// A secret or config file with its content, as passed to the engine driver.
@@ -317,6 +319,8 @@ pub struct ResolvedNetwork {
     /// DNS names that the engine must serve for the container. Empty if `overlay` is set, because
     /// they would hide the cluster's answers.
     pub aliases: Vec<String>,
+    /// See [`NetworkRef::driver_options`].
+    pub driver_options: BTreeMap<String, String>,
     /// The container's place in the cluster network. With `None`, the bridge is local to this node.
     pub overlay: Option<OverlayAttachment>,
 }

@@ -45,8 +45,8 @@ pub struct Revision {
     pub service: ServiceId,
     /// The revision's id.
     pub id: RevisionId,
-    /// Docker's `ServiceSpec` exactly as the client sent it, so that unknown fields survive an
-    /// update.
+    /// Docker's `ServiceSpec` as JSON. Read it through [`crate::spec::CanonicalSpec`], because
+    /// earlier versions stored the client's spelling.
     pub spec_json: String,
     /// The request's `X-Registry-Auth` header (base64 JSON), used to pull the image. It can be
     /// refreshed without a new revision. It is never displayed or logged.

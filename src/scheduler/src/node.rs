@@ -93,6 +93,7 @@ impl NodeInfo {
             NodeAttribute::Arch => Cow::Borrowed(normalize_arch(&self.description.arch)),
             NodeAttribute::Label(key) => text(self.spec.labels.get(key)),
             NodeAttribute::EngineLabel(key) => text(self.description.engine_labels.get(key)),
+            NodeAttribute::Unknown(_) => text(None),
         }
     }
 
@@ -108,6 +109,7 @@ impl NodeInfo {
         let expected = constraint.value.as_str();
         let is_equal = match &constraint.attribute {
             NodeAttribute::Role => return true,
+            NodeAttribute::Unknown(_) => return false,
             NodeAttribute::Os | NodeAttribute::Arch | NodeAttribute::EngineLabel(_)
                 if self.description.engine != EngineState::Ready =>
             {

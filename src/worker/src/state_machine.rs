@@ -430,6 +430,10 @@ impl TaskMachine {
         if !self.can_send_attempt_op(ctx) {
             return false;
         }
+        if let Some(reason) = &spec.task.container.rejection {
+            self.reject(reason, ctx);
+            return true;
+        }
         if !self.attempt.must_pull {
             self.step = Step::Create;
             return true;

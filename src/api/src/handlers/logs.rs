@@ -4,6 +4,7 @@
 //! produces one error line and does not affect the other nodes' lines.
 
 use crate::backend::{Backend, Snapshot, SnapshotScope};
+use crate::handlers::service::invalid_parameter;
 use crate::logs::{LogItem, LogRequest, LogSource, LogStream, merge};
 use crate::render::task::{TaskRow, rows};
 use crate::request::{ParsedRequest, Query};
@@ -117,16 +118,22 @@ impl LogParams {
             follow: query.flag("follow"),
             stdout: query.flag("stdout"),
             stderr: query.flag("stderr"),
-            since_ns: parse_timestamp(query, "since")?,
+            since_ns: parse_timestamp(query, "since").map_err(|error| {
+                invalid_parameter(format!("could not parse since timestamp: {}", error.body.message))
+            })?,
             until_ns: parse_timestamp(query, "until")?,
             tail: match query.text("tail") {
                 None | Some("all") => None,
-                // As in Docker, any value that is not a number means all lines.
-                Some(text) => text.parse().ok(),
+                Some(text) if text.starts_with('-') => {
+                    return Err(invalid_parameter("negative tail values not supported"));
+                }
+                Some(text) => Some(
+                    text.parse().map_err(|_| invalid_parameter("tail value must be a positive integer or \"all\""))?,
+                ),
             },
         };
         if !request.stdout && !request.stderr {
-            return Err(ApiError::invalid("Bad parameters: you must choose at least one stream"));
+            return Err(invalid_parameter("Bad parameters: you must choose at least one stream"));
         }
         Ok(Self { request, timestamps: query.flag("timestamps"), details: query.flag("details"), tty })
     }

@@ -6,7 +6,8 @@
 
 use crate::backend::SnapshotScope;
 use crate::filters::Filters;
-use crate::render::network::{OVERLAY, host_network, network, requested_subnets};
+use crate::handlers::service;
+use crate::render::network::{OVERLAY, network, predefined_network, requested_subnets};
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult};
@@ -25,7 +26,7 @@ use peer_model::engine::LABEL_NETWORK;
 use peer_model::ids::{NodeId, ObjectId};
 use peer_model::network::{INGRESS_NETWORK, NETWORK_MTU};
 use peer_model::object::ObjectKind;
-use peer_model::spec::HOST_NETWORK;
+use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK, SpecError, SwarmError};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -190,10 +191,7 @@ async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request
     }
     if scope == Some("swarm") {
         return match reference {
-            HOST_NETWORK => response::ok(&host_network()),
-            "bridge" | "none" => Err(ApiError::not_found(format!(
-                "network {reference} not found: services cannot use the bridge or none network; the host network is supported"
-            ))),
+            HOST_NETWORK | BRIDGE_NETWORK => response::ok(&predefined_network(reference)),
             _ => Err(RequestError::not_found(ResourceKind::Network, reference).into()),
         };
     }
@@ -318,31 +316,27 @@ async fn wait_for_subnet(api: &Api, id: ObjectId) {
 
 /// Replaces network names in a service spec with network ids, as the Docker daemon does. Fails if
 /// the spec names the ingress network.
-pub async fn resolve_network_ids(api: &Api, spec_json: String) -> Result<String, ApiError> {
-    let Some(mut spec) = RawObject::parse(&spec_json) else { return Ok(spec_json) };
-    let networks_json = spec.object("TaskTemplate").and_then(|task| task.get("Networks").map(str::to_owned));
-    let Some(mut attachments) = networks_json.and_then(|text| serde_json::from_str::<Vec<RawObject>>(&text).ok())
-    else {
-        return Ok(spec_json);
-    };
-    if attachments.is_empty() {
-        return Ok(spec_json);
+pub async fn resolve_network_ids(api: &Api, targets: Vec<&mut String>) -> Result<(), ApiError> {
+    if targets.is_empty() {
+        return Ok(());
     }
     let cluster_networks = networks(api).await?;
-    for network in &mut attachments {
-        let target: Option<String> = network.get("Target").and_then(|text| serde_json::from_str(text).ok());
-        let Some(target) = target else { continue };
-        let by_name = cluster_networks.iter().find(|view| view.object.name == target);
-        match by_name.or_else(|| cluster_networks.iter().find(|view| view.object.id.to_string() == target)) {
+    for target in targets.into_iter().filter(|target| ![HOST_NETWORK, BRIDGE_NETWORK].contains(&target.as_str())) {
+        let with_prefix: Vec<_> =
+            cluster_networks.iter().filter(|view| view.object.id.to_string().starts_with(target.as_str())).collect();
+        let by_name = cluster_networks.iter().find(|view| view.object.name == *target);
+        match by_name.or(with_prefix.first().copied().filter(|_| with_prefix.len() == 1)) {
             Some(view) if view.is_ingress => {
-                let reason = "a service cannot be explicitly attached to the ingress network: publish a port instead";
-                return Err(ApiError::invalid_field("TaskTemplate.Networks", reason));
+                let swarm =
+                    format!("Service cannot be explicitly attached to the ingress network {:?}", view.object.name);
+                let error =
+                    SpecError::new("TaskTemplate.Networks", "the ingress network is built in: publish a port instead");
+                return Err(service::to_api_error(error.in_swarm(SwarmError::InvalidArgument, swarm).into()));
             }
-            Some(view) => network.set("Target", &view.object.id.to_string()),
+            Some(view) => *target = view.object.id.to_string(),
             // The core rejects an unknown network when it validates the spec.
             None => {}
         }
     }
-    spec.edit_object("TaskTemplate", |task| task.set("Networks", &attachments));
-    serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))
+    Ok(())
 }

@@ -6,10 +6,12 @@ use crate::render::network::NetworkIndex;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, handlers::network, lookup, render};
-use peer_core::io::Request as CoreRequest;
+use axum::http::StatusCode;
+use peer_api_types::{ErrorBody, ErrorCode, Warning};
+use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_core::view::ServiceView;
 use peer_identity::random;
-use peer_model::spec;
+use peer_model::spec::{CanonicalSpec, SpecError, SwarmError};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
@@ -28,7 +30,7 @@ fn matches(filters: &Filters, view: &ServiceView) -> bool {
     filters.has_prefix("id", &view.service.id.to_string())
         && filters.has_prefix("name", &view.service.name)
         && filters.matches_labels("label", &view.spec.labels)
-        && filters.equals("mode", view.spec.mode.as_str())
+        && filters.values("mode").is_none_or(|modes| modes.contains(view.spec.mode.as_str()))
         && filters.equals("runtime", "container")
 }
 
@@ -45,49 +47,90 @@ pub async fn inspect(api: &Api, service: &str, call: &ParsedRequest) -> ApiResul
     response::ok(&render::service::service(view, &networks, query.flag("status"), query.flag("insertDefaults")))
 }
 
-/// Generates a name if the spec has none. The docker CLI leaves this to the server.
-fn ensure_name(spec_json: String) -> String {
+/// Generates a name for a service that has none. The docker CLI leaves this to the server.
+fn random_name() -> String {
     const ADJECTIVES: [&str; 8] = ["brave", "calm", "eager", "gentle", "keen", "quiet", "swift", "witty"];
     const SURNAMES: [&str; 8] = ["curie", "darwin", "euler", "gauss", "hopper", "lovelace", "noether", "turing"];
-    if !spec::is_unnamed(&spec_json) {
-        return spec_json;
-    }
     // If the random source fails, every name is the same and the second one is rejected as a
     // duplicate.
     let number = random::number().unwrap_or_default();
     let pick = |list: [&'static str; 8], bits: u64| list[(bits % 8) as usize];
-    let name = format!("{}_{}_{:04x}", pick(ADJECTIVES, number), pick(SURNAMES, number >> 8), (number >> 16) as u16);
-    spec::with_name(&spec_json, &name)
+    format!("{}_{}_{:04x}", pick(ADJECTIVES, number), pick(SURNAMES, number >> 8), (number >> 16) as u16)
+}
+
+/// Returns the request's spec in canonical form, and the warnings about what that form drops.
+async fn read_spec(api: &Api, call: &ParsedRequest) -> Result<(CanonicalSpec, Vec<Warning>), ApiError> {
+    let (mut spec, warnings) =
+        CanonicalSpec::from_request(&call.json_object()?).map_err(|error| to_api_error(error.into()))?;
+    network::resolve_network_ids(api, spec.network_targets()).await?;
+    Ok((spec, warnings))
+}
+
+/// Sends a request to the core, and adds `warnings` to its receipt.
+async fn write(api: &Api, request: CoreRequest, warnings: Vec<Warning>) -> Result<WriteReceipt, ApiError> {
+    let mut receipt = api.backend.request(request).await.map_err(to_api_error)?;
+    receipt.warnings.splice(..0, warnings);
+    Ok(receipt)
+}
+
+/// Converts the error of a service request. If Swarm has an error for the same request, the result
+/// has its status, and its text comes first.
+pub fn to_api_error(error: RequestError) -> ApiError {
+    let (class, text) = match &error {
+        RequestError::InvalidSpec(SpecError { swarm: Some(swarm), .. }) => swarm.clone(),
+        RequestError::ReferenceNotFound { kind, name, .. } => {
+            (SwarmError::InvalidArgument, format!("{} not found: {name}", kind.as_str()))
+        }
+        _ => return error.into(),
+    };
+    let (status, prefix) = match class {
+        SwarmError::Conversion => (StatusCode::BAD_REQUEST, ""),
+        SwarmError::InvalidArgument => (StatusCode::BAD_REQUEST, "rpc error: code = InvalidArgument desc = "),
+        SwarmError::Unimplemented => (StatusCode::NOT_IMPLEMENTED, "rpc error: code = Unimplemented desc = "),
+        SwarmError::Unknown => (StatusCode::INTERNAL_SERVER_ERROR, "rpc error: code = Unknown desc = "),
+    };
+    let detail = error.to_string();
+    let message = format!("{prefix}{text}: {detail}");
+    ApiError::with_body(status, ErrorBody { message, detail: Some(detail), ..*ApiError::from(error).body })
 }
 
 /// Handles `POST /services/create`.
 pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let auth = call.registry_auth()?;
-    let spec_json = network::resolve_network_ids(api, ensure_name(call.json_object()?)).await?;
-    response::created(api.backend.request(CoreRequest::CreateService { spec_json, auth }).await?)
+    let (mut spec, warnings) = read_spec(api, call).await?;
+    spec.ensure_name(random_name);
+    response::created(write(api, CoreRequest::CreateService { spec_json: spec.to_string(), auth }, warnings).await?)
 }
 
-/// Handles `POST /services/ID/update`. `registryAuthFrom` is ignored: a request without credentials
-/// always keeps the previous ones.
+/// Handles `POST /services/ID/update`. A request without credentials always keeps the current
+/// ones, whichever spec `registryAuthFrom` names.
 pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let auth = call.registry_auth()?;
     let rollback = match query.text("rollback") {
-        None => false,
+        None | Some("none") => false,
         Some("previous") => true,
-        Some(other) => return Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+        Some(other) => return Err(invalid_parameter(format!("unrecognized rollback option {other}"))),
     };
+    if auth.is_none() && !matches!(query.text("registryAuthFrom"), None | Some("spec" | "previous-spec")) {
+        return Err(invalid_parameter("unsupported registryAuthFrom value: expected spec or previous-spec"));
+    }
     let snapshot = snapshot(api).await?;
     let view = lookup::service(&snapshot, service)?;
     let (id, version) = (view.service.id, Some(query.version("service", view.index)?));
-    let request = if rollback {
+    let (request, warnings) = if rollback {
         // The body only repeats the current spec, so it is ignored.
-        CoreRequest::RollbackService { id, version, to: None }
+        (CoreRequest::RollbackService { id, version, to: None }, Vec::new())
     } else {
-        let spec_json = network::resolve_network_ids(api, call.json_object()?).await?;
-        CoreRequest::UpdateService { id, version, spec_json, auth }
+        let (spec, warnings) = read_spec(api, call).await?;
+        (CoreRequest::UpdateService { id, version, spec_json: spec.to_string(), auth }, warnings)
     };
-    response::updated(api.backend.request(request).await?)
+    response::updated(write(api, request, warnings).await?)
+}
+
+/// Returns the error for an invalid query parameter that Swarm reports with status 500.
+pub fn invalid_parameter(message: impl Into<String>) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message).with_code(ErrorCode::InvalidArgument)
 }
 
 /// Handles `DELETE /services/ID`.

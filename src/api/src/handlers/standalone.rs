@@ -232,7 +232,14 @@ async fn prepare_networks(
             return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
         }
         let (id, name, spec_json) = (object.id, object.name, Some(object.spec_json));
-        resolved.push(ResolvedNetwork { id, name, spec_json, aliases: Vec::new(), overlay: None });
+        resolved.push(ResolvedNetwork {
+            id,
+            name,
+            spec_json,
+            aliases: Vec::new(),
+            driver_options: Default::default(),
+            overlay: None,
+        });
     }
     let mut requests = Vec::new();
     if bridges.has_router() {

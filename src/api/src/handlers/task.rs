@@ -2,6 +2,7 @@
 
 use crate::backend::{Snapshot, SnapshotScope};
 use crate::filters::Filters;
+use crate::handlers::service::invalid_parameter;
 use crate::render::network::NetworkIndex;
 use crate::render::task::{TaskRow, TemplateCache, rows, task};
 use crate::request::ParsedRequest;
@@ -21,7 +22,12 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
     // Docker's filter does not accept `allocated`.
     let states = TaskState::ALL.iter().filter(|state| **state != TaskState::Allocated);
-    filters.validate("desired-state", &states.map(TaskState::as_str).collect::<Vec<_>>())?;
+    let states: Vec<&str> = states.map(TaskState::as_str).collect();
+    let is_unknown = |value: &&String| !states.iter().any(|state| value.eq_ignore_ascii_case(state));
+    if let Some(value) = filters.values("desired-state").into_iter().flatten().find(is_unknown) {
+        let known = states.join(", ");
+        return Err(invalid_parameter(format!("Invalid desired-state filter: '{value}' (expected one of: {known})")));
+    }
     let snapshot = api.backend.snapshot(required_scope(&filters)).await?;
     let services = services(&filters, &snapshot)?;
     let nodes = nodes(&filters, &snapshot)?;

@@ -8,7 +8,6 @@ use peer_api_types::{
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
 use peer_model::network::Addresses;
-use peer_model::spec::HOST_NETWORK;
 use std::collections::BTreeMap;
 
 /// The driver of cluster networks.
@@ -36,14 +35,14 @@ pub fn network(view: &NetworkView) -> Network {
     }
 }
 
-/// Renders the predefined `host` network, which Swarm also reports with scope `swarm`.
-pub fn host_network() -> Network {
+/// Renders the predefined network `host` or `bridge`, which Swarm also reports with scope `swarm`.
+pub fn predefined_network(name: &str) -> Network {
     Network {
-        name: HOST_NETWORK.to_owned(),
-        id: HOST_NETWORK.to_owned(),
+        name: name.to_owned(),
+        id: name.to_owned(),
         created: "0001-01-01T00:00:00Z".to_owned(),
         scope: Scope::Swarm,
-        driver: "host".to_owned(),
+        driver: name.to_owned(),
         enable_ipv4: true,
         ipam: Ipam::docker_default(),
         ..Network::default()

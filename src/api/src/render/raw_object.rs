@@ -59,22 +59,6 @@ impl RawObject {
         }
     }
 
-    /// Sets a field if it is absent, null or an empty string.
-    pub fn set_if_empty(&mut self, key: &str, value: &impl Serialize) {
-        if self.get(key).is_none_or(|current| current == "\"\"") {
-            self.set(key, value);
-        }
-    }
-
-    /// Applies `change` to each object in the array at `key`. Does nothing unless the field is an
-    /// array of objects.
-    pub fn edit_each(&mut self, key: &str, change: impl FnMut(&mut Self)) {
-        if let Some(mut items) = self.get(key).and_then(|text| serde_json::from_str::<Vec<Self>>(text).ok()) {
-            items.iter_mut().for_each(change);
-            self.set(key, &items);
-        }
-    }
-
     /// Applies `change` to the object at `key`. Does nothing unless the field is an object.
     pub fn edit_object(&mut self, key: &str, change: impl FnOnce(&mut Self)) {
         if let Some(mut object) = self.object(key) {

@@ -3,9 +3,10 @@
 use super::network::NetworkIndex;
 use super::raw_object::RawObject;
 use super::{port_config, spec, version};
-use peer_api_types::{Endpoint, JobStatus, ResolutionMode, Service, ServiceStatus, UpdateStatus};
+use peer_api_types::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus};
 use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;
+use peer_model::spec::EndpointMode;
 
 /// Renders a service. `with_status` adds task counts. For `insert_defaults`, see [`spec::spec`].
 pub fn service(
@@ -42,10 +43,15 @@ pub fn service(
 }
 
 fn endpoint(view: &ServiceView, spec: &RawObject, networks: &NetworkIndex<'_>) -> Endpoint<RawObject> {
-    let mut spec = spec.object("EndpointSpec").unwrap_or_default();
-    spec.set_if_empty("Mode", &ResolutionMode::Vip);
+    // Swarm copies the spec only if it has to allocate a port or a virtual IP.
+    let has_network =
+        [spec.object("TaskTemplate").as_ref(), Some(spec)].into_iter().flatten().any(|o| o.get("Networks").is_some());
+    let mut requested = spec.object("EndpointSpec").unwrap_or_default();
+    if requested.get("Ports").is_none() && !(has_network && view.spec.endpoint_mode == EndpointMode::Vip) {
+        requested = RawObject::default();
+    }
     Endpoint {
-        spec,
+        spec: requested,
         ports: view.service.ports.iter().map(port_config).collect(),
         virtual_ips: networks.virtual_ips(&view.virtual_ips),
         ..Endpoint::default()

@@ -60,12 +60,17 @@ fn past_id(task: TaskId, attempt: u32) -> TaskId {
 }
 
 impl TaskRow<'_> {
-    /// Returns Docker's `DesiredState` for this row.
+    /// Returns Docker's `DesiredState` for this row. Swarm shuts down a task that has ended, unless
+    /// it is the completed task of a job. Here such a task stays live, so that it keeps its slot.
     pub fn desired(&self) -> &'static TaskState {
-        match self.attempt {
-            Attempt::Current if self.view.task.desired.is_live() && is_job_task(self.view) => &TaskState::Complete,
-            Attempt::Current => self.view.task.desired.to_api(),
-            Attempt::Past(_) => &TaskState::Shutdown,
+        let TaskView { task, status, .. } = self.view;
+        let final_phase = status.as_ref().filter(|status| task.is_finished(Some(status))).map(|status| status.phase);
+        match (self.attempt, final_phase) {
+            (Attempt::Past(_), _) => &TaskState::Shutdown,
+            _ if !task.desired.is_live() => task.desired.to_api(),
+            (_, None | Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
+            (_, Some(_)) => &TaskState::Shutdown,
+            (_, None) => task.desired.to_api(),
         }
     }
 
@@ -284,6 +289,15 @@ mod tests {
         assert!(created.is_sorted_by(|newer, older| newer > older), "{created:?}");
         let ids: std::collections::BTreeSet<_> = rows.iter().map(|row| row["ID"].as_str().unwrap()).collect();
         assert_eq!(ids.len(), 3);
+    }
+
+    #[test]
+    fn finished_task_has_desired_state_shutdown() {
+        let mut view = views::task(&views::service("once", 1), 1, 9, views::node_id(1));
+        view.status.as_mut().unwrap().phase = TaskPhase::Complete;
+        assert_eq!(rendered(&view)[0]["DesiredState"], "running", "the task waits for its restart");
+        view.status.as_mut().unwrap().will_not_restart = true;
+        assert_eq!(rendered(&view)[0]["DesiredState"], "shutdown");
     }
 
     #[test]

@@ -46,8 +46,8 @@ impl<'a> TaskCounts<'a> {
             Some(ModeKind::Global) => {
                 // A drained or ineligible node keeps its last task in the list. That task must not
                 // count.
-                let mut counts =
-                    Self::per_node(tasks, |task| is_alive(&task.node_id) && !task.desired_state.is_terminal());
+                let is_wanted = |task: &Task| !task.desired_state.is_terminal() || task.peer_restarts_exhausted;
+                let mut counts = Self::per_node(tasks, |task| is_alive(&task.node_id) && is_wanted(task));
                 // If no node can run the service, there is nothing to wait for.
                 if !nodes.is_empty() && !nodes.iter().any(is_schedulable) {
                     counts.desired.get_or_insert(0);
@@ -201,7 +201,8 @@ fn keep_least_advanced<'a, K: Ord>(selected: &mut BTreeMap<K, &'a Task>, key: K,
     if is_ignored(&task.desired_state) || is_ignored(&task.status.state) {
         return;
     }
-    let order = |task: &Task| (task.desired_state.rank(), task.status.state.rank());
+    // The last attempt of a finished task has the same desired state as its earlier attempts.
+    let order = |task: &Task| (task.desired_state.rank(), !task.peer_restarts_exhausted, task.status.state.rank());
     let slot = selected.entry(key).or_insert(task);
     if order(slot) > order(task) {
         *slot = task;

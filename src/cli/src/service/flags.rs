@@ -470,9 +470,8 @@ impl RolloutFlags<'_> {
         });
         set(&mut config.parallelism, self.parallelism);
         set_or_clear(&mut config.delay, nanos(self.delay));
-        // Send zero explicitly, to disable monitoring. The docker CLI omits a zero and so gets the
-        // default of five seconds.
-        set(&mut config.monitor, nanos(self.monitor));
+        // In the API, zero means the default of five seconds. One nanosecond disables monitoring.
+        set(&mut config.monitor, nanos(self.monitor).map(|monitor| monitor.max(1)));
         set(&mut config.max_failure_ratio, self.max_failure_ratio.and_then(ratio_as_number));
         set(&mut config.order, self.order.map(UpdateOrder::from));
         set(&mut config.failure_action, self.failure_action.map(FailureAction::from));

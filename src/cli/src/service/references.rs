@@ -4,17 +4,16 @@
 //! spec is sent.
 
 use super::flags::edit_list;
-use super::values;
 use crate::client::{Client, with_query};
 use crate::error::CliError;
 use crate::list::encode_filters;
 use clap::Args;
 use peer_api_types::{
     ConfigReference, ContainerSpec, FileTarget, Network, NetworkAttachmentConfig, Object, Scope, SecretReference,
-    ServiceSpec, omit_empty, percent_encode,
+    ServiceSpec, StringMap, omit_empty, percent_encode,
 };
 use peer_compose::syntax::{UnclosedQuote, split_fields};
-use peer_model::spec::HOST_NETWORK;
+use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK};
 use std::str::FromStr;
 
 /// An invalid `--secret`, `--config` or `--network` value.
@@ -30,12 +29,12 @@ pub enum ReferenceFlagError {
     MissingSource,
     #[error("invalid mode {0:?}: expected a file mode, for example 0440")]
     InvalidMode(String),
-    #[error("unknown field {0:?}: expected name or alias")]
+    #[error("unknown field {0:?}: expected name, alias or driver-opt")]
     UnknownNetworkField(String),
     #[error("name is missing: expected the name of a network")]
     MissingNetworkName,
-    #[error("network driver options are not supported yet")]
-    DriverOptions,
+    #[error("expected file://NAME, registry://NAME or config://NAME")]
+    CredentialSpec,
 }
 
 /// The value of `--secret` or `--config`: `NAME`, or `source=NAME,target=…,uid=…,gid=…,mode=…`.
@@ -95,18 +94,19 @@ fn parse_mode(text: &str) -> Result<u32, ReferenceFlagError> {
     parsed.map_err(|_| ReferenceFlagError::InvalidMode(text.to_owned()))
 }
 
-/// The value of `--network`: `NAME`, or `name=NAME,alias=…`.
+/// The value of `--network`: `NAME`, or `name=NAME,alias=…,driver-opt=KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkFlag {
     name: String,
     aliases: Vec<String>,
+    driver_options: StringMap,
 }
 
 impl FromStr for NetworkFlag {
     type Err = ReferenceFlagError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut network = Self { name: String::new(), aliases: Vec::new() };
+        let mut network = Self { name: String::new(), aliases: Vec::new(), driver_options: StringMap::new() };
         if !text.contains(['=', ',']) {
             text.clone_into(&mut network.name);
         } else {
@@ -116,7 +116,11 @@ impl FromStr for NetworkFlag {
                 match key.trim().to_ascii_lowercase().as_str() {
                     "name" => value.clone_into(&mut network.name),
                     "alias" => network.aliases.push(value.to_owned()),
-                    "driver-opt" => return Err(ReferenceFlagError::DriverOptions),
+                    "driver-opt" => {
+                        let missing = || ReferenceFlagError::MissingValue(field.clone());
+                        let (option, value) = value.split_once('=').ok_or_else(missing)?;
+                        network.driver_options.insert(option.trim().to_owned(), value.trim().to_owned());
+                    }
                     _ => return Err(ReferenceFlagError::UnknownNetworkField(key.to_owned())),
                 }
             }
@@ -137,11 +141,11 @@ pub struct ReferenceArgs {
     /// Expose a config to the service (same syntax as --secret)
     #[arg(long, value_name = "CONFIG")]
     config: Vec<FileReferenceFlag>,
-    /// Attach the service to a network (NAME or name=NAME[,alias=…])
+    /// Attach the service to a network (NAME or name=NAME[,alias=…][,driver-opt=KEY=VALUE])
     #[arg(long, value_name = "NETWORK")]
     network: Vec<NetworkFlag>,
     #[command(flatten)]
-    default_only: DefaultOnlyFlags,
+    windows: WindowsFlags,
 }
 
 /// The secret, config and network flags of `service update`.
@@ -167,15 +171,43 @@ pub struct ReferenceEdits {
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
     #[command(flatten)]
-    default_only: DefaultOnlyFlags,
+    windows: WindowsFlags,
 }
 
-/// Docker flags that are accepted only with their default value. Flags that are never accepted are
-/// listed in the `unsupported_flags` module.
+/// Docker's flags for Windows containers. They are hidden, because such tasks cannot run on Linux.
 #[derive(Debug, Default, Args)]
-struct DefaultOnlyFlags {
-    #[arg(long, hide = true, value_parser = values::parse_isolation)]
+struct WindowsFlags {
+    #[arg(long, hide = true)]
     isolation: Option<String>,
+    #[arg(long, hide = true, value_parser = parse_credential_spec)]
+    credential_spec: Option<(&'static str, String)>,
+}
+
+/// Parses `SCHEME://NAME` into the key of Docker's `CredentialSpec` and the name.
+fn parse_credential_spec(text: &str) -> Result<(&'static str, String), ReferenceFlagError> {
+    let (scheme, name) = text.split_once("://").unwrap_or_default();
+    let key = ["File", "Registry", "Config"].into_iter().find(|key| key.to_lowercase() == scheme);
+    Ok((key.ok_or(ReferenceFlagError::CredentialSpec)?, name.to_owned()))
+}
+
+impl WindowsFlags {
+    async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
+        let container = spec.container_mut();
+        container.isolation = self.isolation.clone().or(container.isolation.take());
+        let Some((key, mut source)) = self.credential_spec.clone() else { return Ok(()) };
+        if key == "Config" {
+            let id = resolve_object_id("config", &source, client).await?;
+            let name = std::mem::replace(&mut source, id.clone());
+            let runtime = Some(StringMap::new());
+            let config = ConfigReference { id: Some(id), name: Some(name), runtime, ..Default::default() };
+            edit_list(&mut container.configs, |list| {
+                list.retain(|entry| entry.runtime.is_none());
+                list.push(config);
+            });
+        }
+        container.privileges.get_or_insert_default().credential_spec = Some([(key.to_owned(), source)].into());
+        Ok(())
+    }
 }
 
 /// A spec's reference to a secret or config. The two types differ only in their JSON keys.
@@ -227,6 +259,7 @@ impl ReferenceArgs {
     pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
         edit_file_references::<SecretReference>(&self.secret, &[], spec, client).await?;
         edit_file_references::<ConfigReference>(&self.config, &[], spec, client).await?;
+        self.windows.apply(spec, client).await?;
         edit_networks(&self.network, &[], spec, client).await
     }
 }
@@ -237,6 +270,7 @@ impl ReferenceEdits {
     pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
         edit_file_references::<SecretReference>(&self.secret_add, &self.secret_rm, spec, client).await?;
         edit_file_references::<ConfigReference>(&self.config_add, &self.config_rm, spec, client).await?;
+        self.windows.apply(spec, client).await?;
         edit_networks(&self.network_add, &self.network_rm, spec, client).await
     }
 }
@@ -286,6 +320,7 @@ async fn edit_networks(
         added.push(NetworkAttachmentConfig {
             target: Some(resolve_network_id(&network.name, client).await?),
             aliases: omit_empty(network.aliases.clone()),
+            driver_opts: omit_empty(network.driver_options.clone()),
             ..Default::default()
         });
     }
@@ -296,6 +331,7 @@ async fn edit_networks(
     if added.is_empty() && removed.is_empty() {
         return Ok(());
     }
+    crate::spec_diff::migrate_networks(spec);
     edit_list(&mut spec.task_mut().networks, |list| {
         list.retain(|entry| !entry.target.as_ref().is_some_and(|target| removed.contains(target)));
         list.retain(|entry| !added.iter().any(|new| new.target == entry.target));
@@ -305,8 +341,8 @@ async fn edit_networks(
 }
 
 async fn resolve_network_id(name: &str, client: &Client) -> Result<String, CliError> {
-    // The host network has a different id on every node, so the spec uses its name.
-    if name == HOST_NETWORK {
+    // These networks have a different id on every node, so the spec uses their names.
+    if [HOST_NETWORK, BRIDGE_NETWORK].contains(&name) {
         return Ok(name.to_owned());
     }
     match client.get::<Network>(&format!("/networks/{}", percent_encode(name))).await {

@@ -100,7 +100,7 @@ mod tests {
             ("/TaskTemplate/Resources/Limits", json!({ "NanoCPUs": 2, "MemoryBytes": 9 }), "limit-memory, limit-cpu"),
             ("/EndpointSpec/Ports", json!([{ "TargetPort": 80, "PublishedPort": 81 }]), "publish"),
             ("/UpdateConfig", json!({ "Parallelism": 2, "Order": "start-first" }), "update-order, update-parallelism"),
-            ("/TaskTemplate/ContainerSpec/Isolation", json!("x"), "isolation"),
+            ("/TaskTemplate/ContainerSpec/Isolation", json!("process"), "isolation"),
             ("/Name", json!("web"), "none"),
         ] {
             assert_eq!(summary_after_setting(pointer, value), expected, "{pointer}");

@@ -124,10 +124,10 @@ fn unreadable_env_file_error_names_flag_and_file() {
 }
 
 #[test]
-fn zero_monitor_period_is_sent_explicitly() {
+fn zero_monitor_period_is_sent_as_one_nanosecond() {
     let spec = create_spec(&["--update-monitor", "0", "--rollback-monitor", "0s", "x"]).unwrap();
-    assert_eq!(spec["UpdateConfig"]["Monitor"], 0);
-    assert_eq!(spec["RollbackConfig"]["Monitor"], 0);
+    assert_eq!(spec["UpdateConfig"]["Monitor"], 1);
+    assert_eq!(spec["RollbackConfig"]["Monitor"], 1);
     assert_eq!(create_spec(&["x"]).unwrap().get("UpdateConfig"), None);
 }
 
@@ -512,13 +512,23 @@ async fn update_adds_and_removes_references() {
     assert_eq!(agent.requests()[1], "GET /networks/back");
 }
 
+#[tokio::test]
+async fn driver_options_and_windows_flags_reach_spec() {
+    let line = "--network name=bridge,driver-opt=a=b --isolation process --credential-spec file://c";
+    let spec = create_spec_with_references(&line.split(' ').collect::<Vec<_>>()).await.unwrap();
+    let task = &spec["TaskTemplate"];
+    assert_eq!(task["Networks"], json!([{ "Target": "bridge", "DriverOpts": { "a": "b" } }]));
+    assert_eq!(task["ContainerSpec"]["Isolation"], "process");
+    assert_eq!(task["ContainerSpec"]["Privileges"], json!({ "CredentialSpec": { "File": "c" } }));
+}
+
 #[test]
 fn unsupported_value_error_names_flag() {
     for (args, expected) in [
-        (&["create", "--isolation", "hyperv", "x"][..], "Windows"),
+        (&["create", "--credential-spec", "x", "x"][..], "expected file://NAME"),
         (&["create", "--secret", "target=x", "x"], "source is missing"),
         (&["create", "--config", "source=x,mode=rw", "x"], "for example 0440"),
-        (&["create", "--network", "name=x,driver-opt=a=b", "x"], "not supported yet"),
+        (&["create", "--network", "name=x,driver-opt=a", "x"], "driver-opt=a"),
     ] {
         let error = usage_error(args);
         assert!(error.contains(expected) && error.contains(args[1]), "{args:?}: {error}");

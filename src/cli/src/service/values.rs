@@ -36,8 +36,6 @@ pub enum ValueError {
     Scale,
     #[error("{0:?} is not a valid number of tasks: expected SERVICE=N, for example web=5")]
     ScaleCount(String),
-    #[error("this flag only applies to Windows containers")]
-    WindowsOnly,
 }
 
 /// An unreadable or invalid `--env-file`. Line numbers start at 1.
@@ -191,11 +189,6 @@ pub fn parse_spread(text: &str) -> Result<String, ValueError> {
 pub fn parse_scale(text: &str) -> Result<(String, u64), ValueError> {
     let (service, count) = text.split_once('=').filter(|(service, _)| !service.is_empty()).ok_or(ValueError::Scale)?;
     Ok((service.to_owned(), count.parse().map_err(|_| ValueError::ScaleCount(count.to_owned()))?))
-}
-
-/// Accepts only the default isolation technology.
-pub fn parse_isolation(text: &str) -> Result<String, ValueError> {
-    if text == "default" { Ok(text.to_owned()) } else { Err(ValueError::WindowsOnly) }
 }
 
 /// Parses a failure ratio from 0 to 1.

@@ -137,6 +137,7 @@ impl<'a> Resolver<'a> {
             name: object.map_or_else(|| reference.target.clone(), |o| o.name.clone()),
             spec_json: object.map(|o| o.spec_json.clone()),
             aliases,
+            driver_options: reference.driver_options.clone(),
             overlay,
         })
     }

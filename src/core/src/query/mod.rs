@@ -48,7 +48,6 @@ pub struct Query<'a> {
 #[derive(Default)]
 struct TaskCounts {
     running: u32,
-    desired: u32,
     /// The number of desired tasks that have not ended permanently.
     unfinished: u32,
     completed: BTreeSet<(RevisionId, Slot)>,
@@ -87,7 +86,6 @@ impl<'a> Query<'a> {
         let status = self.cluster.store.status_of(task);
         let live = task.desired.is_live();
         counts.running += u32::from(live && self.is_task_running(task));
-        counts.desired += u32::from(live);
         if live && counts.unscheduled_reason.is_empty() {
             counts.unscheduled_reason = if task.node.is_none() {
                 task.message.clone()
@@ -200,8 +198,7 @@ impl<'a> Query<'a> {
             desired: match spec.mode {
                 Mode::Replicated(replicas) => replicas,
                 Mode::ReplicatedJob { concurrent, .. } => concurrent,
-                Mode::Global => counts.desired,
-                Mode::GlobalJob => counts.unfinished,
+                Mode::Global | Mode::GlobalJob => counts.unfinished,
             },
             completed: if spec.mode.is_job() { counts.completed_of(effective) } else { 0 },
             spec,

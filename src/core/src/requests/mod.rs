@@ -15,10 +15,10 @@ mod quorum_probe;
 mod services;
 mod write;
 
+#[cfg(test)]
+pub use nodes::check_voter_removal;
 pub use pending::PendingWrites;
 pub use write::Action;
-#[cfg(test)]
-pub use {nodes::check_voter_removal, services::check_image};
 
 use crate::cluster::ClusterState;
 use crate::io::{Request, RequestError};

@@ -12,18 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The range from which published ports are assigned automatically. It is the same as Swarm's.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
-/// Rejects ports that the data plane cannot serve. The spec parser does not check this, because
-/// existing records with such ports must still load.
-pub fn check_ports(spec: &ServiceSpec) -> Result<(), RequestError> {
-    let is_unsupported = |p: &&PublishedPort| p.mode == PublishMode::Ingress && p.protocol == spec::Protocol::Sctp;
-    let Some(port) = spec.ports.iter().find(is_unsupported) else { return Ok(()) };
-    let protocol = port.protocol.as_str();
-    Err(RequestError::invalid_port(format!(
-        "{protocol} ports in ingress mode are not supported yet ({}/{protocol}): publish it with mode=host",
-        port.target
-    )))
-}
-
 /// Assigns a number to each ingress port published as 0, reusing its previous number if
 /// possible. Rejects ports that another service uses.
 pub fn assign_ports(

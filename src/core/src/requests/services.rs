@@ -1,19 +1,18 @@
 //! Validation of the requests that change services.
 
-use super::ports::{assign_ports, check_cluster_ports, check_ports};
+use super::ports::{assign_ports, check_cluster_ports};
 use super::write::{Changes, ValidatedWrite};
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
 use crate::outbox::Outbox;
 use peer_model::ids::{ClusterId, ObjectId, ServiceId};
-use peer_model::image::ImageRef;
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::record::{Hlc, Key, RevisionId, Value};
 use peer_model::rollout::RolloutState;
 use peer_model::service::{Revision, Service};
-use peer_model::spec::{self, PublishedPort, ServiceSpec};
+use peer_model::spec::{self, PublishedPort, ServiceSpec, SpecError, SwarmError};
 use peer_model::task::Slot;
 use peer_model::time::{Now, WallTime};
 use peer_store::Store;
@@ -45,7 +44,7 @@ impl<'a> ServiceValidator<'a> {
         auth: Option<String>,
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
-        let (spec, warnings) = parse(&spec_json)?;
+        let (spec, warnings) = spec::parse_with_warnings(&spec_json)?;
         let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
             return Err(RequestError::already_exists(ResourceKind::Service, &spec.name));
@@ -83,16 +82,17 @@ impl<'a> ServiceValidator<'a> {
         now: Now,
     ) -> Result<ValidatedWrite, RequestError> {
         let mut service = self.find(id, version)?;
-        let (spec, mut warnings) = parse(&spec_json)?;
+        let (spec, mut warnings) = spec::parse_with_warnings(&spec_json)?;
         if spec.name != service.name {
-            let reason = format!("renaming services is not supported ({} -> {})", service.name, spec.name);
-            return Err(RequestError::invalid_field("Name", reason));
+            let reason = format!("expected {}, found {}: create a new service instead", service.name, spec.name);
+            return Err(immutable_field("Name", "renaming services is not supported", &reason));
         }
         let effective = self.store.effective_revision(&service);
         if let Some(current) = self.spec(id, effective)
             && std::mem::discriminant(&current.mode) != std::mem::discriminant(&spec.mode)
         {
-            return Err(RequestError::invalid_field("Mode", "service mode change is not allowed"));
+            let reason = "the mode cannot be changed: remove the service and create it again";
+            return Err(immutable_field("Mode", "service mode change is not allowed", reason));
         }
         let unbound = self.spec(id, effective).and_then(|current| self.warn_of_ignored_binding(id, &current, &spec));
         self.check_references(&spec, new_object)?;
@@ -321,22 +321,9 @@ impl<'a> ServiceValidator<'a> {
     }
 }
 
-fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<Warning>), RequestError> {
-    let (spec, warnings) = spec::parse_with_warnings(spec_json)?;
-    check_ports(&spec)?;
-    check_image(&spec.task.container.image)?;
-    Ok((spec, warnings))
-}
-
-/// Rejects an image whose repository name contains uppercase letters. No engine can pull such an
-/// image, and the error would otherwise appear only when a task starts.
-pub fn check_image(image: &str) -> Result<(), RequestError> {
-    let repository = ImageRef::parse(image).repository();
-    if repository.chars().any(char::is_uppercase) {
-        let reason = format!("invalid reference format: repository name ({repository}) must be lowercase");
-        return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Image", reason));
-    }
-    Ok(())
+/// Returns the error for a change of a field that is fixed when the service is created.
+fn immutable_field(field: &str, swarm_text: &str, reason: &str) -> RequestError {
+    SpecError::new(field, reason).in_swarm(SwarmError::Unimplemented, swarm_text).into()
 }
 
 fn no_previous_spec(name: &str) -> RequestError {

@@ -77,15 +77,6 @@ fn returning_to_automatically_rolled_back_revision_creates_new_revision() {
     assert!(node.core.cluster.store.revision(service, current.current).unwrap().spec_json.contains("nginx:2"));
 }
 
-#[test]
-fn image_with_uppercase_repository_is_rejected() {
-    let is_valid = |image: &str| crate::requests::check_image(image).is_ok();
-    for image in ["web", "web:V1", "localhost/web:V1", "Registry.example:5000/shop/web@sha256:AB", "shop/web"] {
-        assert!(is_valid(image), "{image}");
-    }
-    assert!(!is_valid("Web:1") && !is_valid("UPPER/case:1") && !is_valid("registry.example/Shop/web"));
-}
-
 /// A crash must not leave some services with the new object and others with the old object, or
 /// leave the new object unused.
 #[test]

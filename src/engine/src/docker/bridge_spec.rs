@@ -124,7 +124,14 @@ pub mod tests {
             attachable: true,
         };
         let overlay = Some(OverlayAttachment { subnet, block: None, address: Some(host(5)) });
-        ResolvedNetwork { id, name: name.to_owned(), spec_json: Some("{}".to_owned()), aliases: Vec::new(), overlay }
+        ResolvedNetwork {
+            id,
+            name: name.to_owned(),
+            spec_json: Some("{}".to_owned()),
+            aliases: Vec::new(),
+            driver_options: Default::default(),
+            overlay,
+        }
     }
 
     fn sent_for(network: &ResolvedNetwork, spec: &str) -> Value {

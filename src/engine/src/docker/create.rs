@@ -72,7 +72,12 @@ pub(super) fn endpoint(network: &ResolvedNetwork) -> EndpointSettings {
     let address = network.overlay.as_ref().and_then(|overlay| overlay.address);
     let ipam_config =
         address.map(|address| EndpointIpamConfig { ipv4_address: Some(address.to_string()), ..Default::default() });
-    EndpointSettings { ipam_config, aliases: non_empty(network.aliases.clone()), ..Default::default() }
+    EndpointSettings {
+        ipam_config,
+        aliases: non_empty(network.aliases.clone()),
+        driver_opts: non_empty_map(&network.driver_options),
+        ..Default::default()
+    }
 }
 
 fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Result<HostConfig, OpError> {
@@ -278,6 +283,7 @@ mod tests {
             name: name.to_owned(),
             spec_json: Some("{}".to_owned()),
             aliases: strings(aliases),
+            driver_options: BTreeMap::new(),
             overlay: None,
         }
     }
@@ -406,6 +412,13 @@ mod tests {
         assert_eq!(host.dns, Some(strings(&["10.0.2.254", "9.9.9.9"])));
         let sent = serde_json::to_value(networking(&ContainerPlan { networks, ..full_plan() })).unwrap();
         assert_eq!(sent["EndpointsConfig"], json!({"front": {"IPAMConfig": {"IPv4Address": "10.0.2.5"}}}));
+    }
+
+    #[test]
+    fn network_driver_options_reach_endpoint() {
+        let options = BTreeMap::from([("com.docker.network.endpoint.ifname".to_owned(), "front0".to_owned())]);
+        let settings = endpoint(&ResolvedNetwork { driver_options: options.clone(), ..network("front", &[]) });
+        assert_eq!(json!(settings)["DriverOpts"], json!(options));
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub(super) fn stop_after_disconnect(root: &JsonCursor<'_>, spec: &ServiceSpec) -
     for (name, config) in [("UpdateConfig", &spec.update), ("RollbackConfig", &spec.rollback)] {
         if config.order == Some(Order::StartFirst) {
             let reason = format!("a service with {STOP_AFTER_DISCONNECT_LABEL} runs at most once: expected stop-first");
-            return Err(root.field(name)?.field("Order")?.error(reason));
+            return Err(root.field(name).field("Order").error(reason));
         }
     }
     Ok(Some(timeout))

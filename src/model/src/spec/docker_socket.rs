@@ -18,7 +18,7 @@ pub(super) fn keeps_engine_socket(spec: &ServiceSpec) -> Result<bool, SpecError>
             Some("engine") => keeps = true,
             Some(other) => {
                 let reason = format!("{}: expected cluster or engine", quoted(other));
-                return Err(SpecError { field: format!("{field}.{DOCKER_SOCKET_LABEL}"), reason });
+                return Err(SpecError::new(format!("{field}.{DOCKER_SOCKET_LABEL}"), reason));
             }
         }
     }

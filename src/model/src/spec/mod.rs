@@ -1,37 +1,43 @@
 //! Validated types for a service spec.
 //!
-//! [`parse()`] converts Docker's JSON to these types once, at the API boundary. A value of these
+//! The API stores and returns a spec as a [`CanonicalSpec`]. [`parse()`] converts that JSON to these
+//! types. A value of these
 //! types is always valid and within its limits. Swarm's defaults (moby/swarmkit,
 //! `api/defaults/service.go`) are already applied.
 
 mod at_most_once;
+mod canonical;
 mod container;
 mod defaults;
 pub mod devices;
 mod docker_socket;
 mod edit;
+mod error;
 mod json_cursor;
 mod parse;
 mod placement;
 mod port_groups;
 mod port_options;
 mod references;
+mod schema;
 mod security;
 mod size;
 mod storage;
 pub mod template;
 pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, StopAfterDisconnectError, parse_stop_after_disconnect};
+pub use canonical::CanonicalSpec;
 pub use defaults::{
     DEFAULT_MONITOR, DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, default_restart_policy, default_update_config,
 };
 pub use devices::HardwareAccess;
 pub use docker_socket::DOCKER_SOCKET_LABEL;
-pub use edit::{is_unnamed, with_image, with_name, with_replaced_file_refs, with_replicas};
-pub use parse::{SpecError, parse, parse_with_warnings};
+pub use edit::{with_image, with_replaced_file_refs, with_replicas};
+pub use error::{SpecError, SwarmError};
+pub use parse::{parse, parse_with_warnings};
 pub use placement::{PlacementError, is_in_network};
 pub use port_groups::{PortGroup, group_ports};
 pub use port_options::{AppProtocol, PortOptions, PortOptionsError, ProxyProtocol};
-pub use references::{HOST_NETWORK, target_path};
+pub use references::{BRIDGE_NETWORK, HOST_NETWORK, target_path};
 pub use security::{Seccomp, SecurityOptions, SelinuxLabel};
 pub use storage::{DISPOSABLE_LABEL, STATELESS_LABEL, VolumeClaim};
 
@@ -195,6 +201,9 @@ pub struct ContainerSpec {
     /// If set, at most one task runs in each slot. The task stops itself after this long without
     /// contact with the leader. It comes from a service label.
     pub stop_after_disconnect: Option<Duration>,
+    /// If set, Swarm stores this spec but cannot run it. The worker rejects every task with this
+    /// reason, and the other fields may be incomplete.
+    pub rejection: Option<String>,
 }
 
 impl ContainerSpec {
@@ -375,6 +384,8 @@ pub enum NodeAttribute {
     Label(String),
     /// `engine.labels.KEY`
     EngineLabel(String),
+    /// Any other name. As in Swarm, no node satisfies a constraint on it.
+    Unknown(String),
 }
 
 /// Policy for a rolling update or a rollback.

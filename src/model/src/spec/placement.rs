@@ -1,10 +1,11 @@
 //! Parser for placement rules: constraints, spread preferences and platforms.
 //!
 //! The grammar is that of moby/swarmkit (`manager/constraint`). A constraint that can never match
-//! in Swarm is rejected here.
+//! produces a warning.
 
+use super::error::Findings;
 use super::json_cursor::{JsonCursor, quoted};
-use super::{Constraint, NodeAttribute, Placement, SpecError};
+use super::{Constraint, NodeAttribute, Placement, SpecError, SwarmError};
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -15,6 +16,14 @@ pub enum PlacementError {
     /// This constraint has no operator.
     #[error("constraint {} has no operator: expected == or !=", quoted(.0))]
     MissingOperator(String),
+    /// The text before the operator is not a name.
+    #[error("constraint {}: {} is not a valid attribute name", quoted(.constraint), quoted(.key))]
+    InvalidKey {
+        /// The whole constraint.
+        constraint: String,
+        /// The text before the operator.
+        key: String,
+    },
     /// This constraint has no value.
     #[error("constraint {}: the value is missing", quoted(.0))]
     MissingValue(String),
@@ -59,24 +68,39 @@ pub enum PlacementError {
     UnknownAttribute(String),
 }
 
-/// Parses `TaskTemplate.Placement`.
-pub(super) fn parse_placement(field: &JsonCursor<'_>) -> Result<Placement, SpecError> {
-    let mut out = Placement { max_replicas: field.field("MaxReplicas")?.count(u64::MAX)?, ..Placement::default() };
-    for item in field.field("Constraints")?.items()? {
-        out.constraints.push(item.text()?.parse().map_err(|reason: PlacementError| item.error(reason))?);
-    }
-    for item in field.field("Preferences")?.items()? {
-        let spread = item.field("Spread")?;
-        let descriptor = spread.field("SpreadDescriptor")?;
-        if descriptor.text()?.is_empty() {
-            return Err(
-                descriptor.error("missing: expected a node attribute to spread over, for example node.labels.zone")
-            );
+impl PlacementError {
+    /// Returns Swarm's text for a syntax error.
+    fn swarm_text(&self) -> String {
+        match self {
+            Self::InvalidKey { key, .. } => format!("key '{key:.80}' is invalid"),
+            Self::InvalidValue { value, .. } => format!("value '{value:.80}' is invalid"),
+            Self::MissingValue(_) => "value '' is invalid".to_owned(),
+            _ => "constraint expected one operator from ==, !=".to_owned(),
         }
-        out.spread.push(descriptor.text()?.parse().map_err(|reason: PlacementError| descriptor.error(reason))?);
     }
-    for item in field.field("Platforms")?.items()? {
-        out.platforms.push((item.field("OS")?.text()?.to_owned(), item.field("Architecture")?.text()?.to_owned()));
+}
+
+/// Parses `TaskTemplate.Placement`.
+pub(super) fn parse_placement(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Placement, SpecError> {
+    let mut out = Placement { max_replicas: field.field("MaxReplicas").count(), ..Placement::default() };
+    for item in field.field("Constraints").items() {
+        let refuse = |reason: PlacementError| item.error(&reason).in_swarm(SwarmError::Unknown, reason.swarm_text());
+        let mut constraint: Constraint = item.text().parse().map_err(refuse)?;
+        if let Err(reason) = check_satisfiable(item.text(), &constraint) {
+            findings.warn_unschedulable(item.error(reason));
+            constraint.attribute = NodeAttribute::Unknown(constraint.attribute.to_string());
+        }
+        out.constraints.push(constraint);
+    }
+    for item in field.field("Preferences").items() {
+        let descriptor = item.field("Spread").field("SpreadDescriptor");
+        match descriptor.text().parse::<NodeAttribute>() {
+            Ok(attribute) => out.spread.push(attribute),
+            Err(reason) => findings.warn(descriptor.error(format!("ignored: {reason}"))),
+        }
+    }
+    for item in field.field("Platforms").items() {
+        out.platforms.push((item.field("OS").text().to_owned(), item.field("Architecture").text().to_owned()));
     }
     Ok(out)
 }
@@ -84,34 +108,41 @@ pub(super) fn parse_placement(field: &JsonCursor<'_>) -> Result<Placement, SpecE
 impl FromStr for Constraint {
     type Err = PlacementError;
 
+    /// Parses a constraint. Only its syntax is checked.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let operator = [("==", true), ("!=", false)]
             .into_iter()
             .filter_map(|(sign, equal)| Some((text.find(sign)?, equal)))
             .min_by_key(|(offset, _)| *offset);
+        let constraint = text.to_owned();
         let Some((offset, equal)) = operator else {
-            return Err(PlacementError::MissingOperator(text.to_owned()));
+            return Err(PlacementError::MissingOperator(constraint));
         };
-        let attribute = text[..offset].trim().parse()?;
-        let value = text[offset + 2..].trim();
-        check_value(text, &attribute, value)?;
-        Ok(Constraint { attribute, equal, value: value.to_owned() })
+        let (key, value) = (text[..offset].trim(), text[offset + 2..].trim().to_owned());
+        if !is_valid_key(key) {
+            return Err(PlacementError::InvalidKey { constraint, key: key.to_owned() });
+        }
+        if value.is_empty() {
+            return Err(PlacementError::MissingValue(constraint));
+        }
+        if value.contains(|c: char| c == '=' || c.is_control() && !c.is_ascii_whitespace()) {
+            return Err(PlacementError::InvalidValue { constraint, value });
+        }
+        let attribute = key.parse().unwrap_or_else(|_| NodeAttribute::Unknown(key.to_owned()));
+        Ok(Constraint { attribute, equal, value })
     }
 }
 
-fn check_value(constraint: &str, attribute: &NodeAttribute, value: &str) -> Result<(), PlacementError> {
-    let (constraint, value) = (constraint.to_owned(), value.to_owned());
-    match attribute {
-        _ if value.is_empty() => Err(PlacementError::MissingValue(constraint)),
-        _ if value.contains(|c: char| c == '=' || c.is_control()) => {
-            Err(PlacementError::InvalidValue { constraint, value })
-        }
+/// Fails if no node can ever satisfy the constraint, which was parsed from `text`.
+fn check_satisfiable(text: &str, parsed: &Constraint) -> Result<(), PlacementError> {
+    let (constraint, value) = (text.to_owned(), parsed.value.clone());
+    let is_role = ["manager", "worker"].iter().any(|role| value.eq_ignore_ascii_case(role));
+    match &parsed.attribute {
+        NodeAttribute::Unknown(name) => Err(PlacementError::UnknownAttribute(name.clone())),
         NodeAttribute::Ip if parse_network(&value).is_none() => {
             Err(PlacementError::InvalidNetwork { constraint, value })
         }
-        NodeAttribute::Role if !["manager", "worker"].iter().any(|role| value.eq_ignore_ascii_case(role)) => {
-            Err(PlacementError::UnknownRole { constraint, value })
-        }
+        NodeAttribute::Role if parsed.equal && !is_role => Err(PlacementError::UnknownRole { constraint, value }),
         _ => Ok(()),
     }
 }
@@ -166,7 +197,7 @@ impl FromStr for NodeAttribute {
         }
         let key_after = |prefix: &str| {
             let (head, key) = text.split_at_checked(prefix.len())?;
-            (head.eq_ignore_ascii_case(prefix) && is_label_key(key)).then(|| key.to_owned())
+            (head.eq_ignore_ascii_case(prefix) && !key.is_empty()).then(|| key.to_owned())
         };
         if let Some(key) = key_after(NODE_LABEL_PREFIX) {
             return Ok(NodeAttribute::Label(key));
@@ -178,8 +209,10 @@ impl FromStr for NodeAttribute {
     }
 }
 
-fn is_label_key(key: &str) -> bool {
-    !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+fn is_valid_key(key: &str) -> bool {
+    key.len() > 1
+        && key.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        && key.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
 }
 
 impl fmt::Display for NodeAttribute {
@@ -187,6 +220,7 @@ impl fmt::Display for NodeAttribute {
         match self {
             NodeAttribute::Label(key) => write!(f, "{NODE_LABEL_PREFIX}{key}"),
             NodeAttribute::EngineLabel(key) => write!(f, "{ENGINE_LABEL_PREFIX}{key}"),
+            NodeAttribute::Unknown(name) => f.write_str(name),
             builtin => {
                 f.write_str(ATTRIBUTES.iter().find(|(_, attribute)| attribute == builtin).map_or("", |(name, _)| name))
             }
@@ -228,14 +262,10 @@ mod tests {
             ("node.role=worker", "has no operator"),
             ("node.labels.a>=3", "has no operator"),
             ("node.role==", "the value is missing"),
-            ("==x", "unknown node attribute \"\""),
-            ("node.labels.==x", "unknown node attribute"),
-            ("node.labels.a b==x", "unknown node attribute"),
-            ("node.color==red", "expected node.id, node.hostname, node.ip"),
-            ("node.role==leader", "expected manager or worker"),
-            ("node.ip==10.0.0.0/33", "neither an IP address nor a network"),
+            ("==x", "not a valid attribute name"),
+            ("node.labels.a b==x", "not a valid attribute name"),
             ("node.labels.a==b==c", "is not a valid value"),
-            ("é==x", "unknown node attribute"),
+            ("é==x", "not a valid attribute name"),
         ] {
             let error = text.parse::<Constraint>().unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");

@@ -1,7 +1,8 @@
 //! The security options of a container: `TaskTemplate.ContainerSpec.Privileges`.
 
-use super::SpecError;
+use super::error::Findings;
 use super::json_cursor::JsonCursor;
+use super::{SpecError, SwarmError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -45,41 +46,61 @@ pub struct SelinuxLabel {
     pub level: Option<String>,
 }
 
-/// Parses Docker's `Privileges`.
-pub(super) fn parse_privileges(field: &JsonCursor<'_>) -> Result<SecurityOptions, SpecError> {
-    field.field("CredentialSpec")?.reject_if_set("credential specs are")?;
-    let selinux = field.field("SELinuxContext")?;
+/// Parses the `Privileges` of a `ContainerSpec`.
+pub(super) fn parse_privileges(
+    container: &JsonCursor<'_>,
+    findings: &mut Findings,
+) -> Result<SecurityOptions, SpecError> {
+    let field = container.field("Privileges");
+    let credentials = field.field("CredentialSpec");
+    if credentials.is_present() {
+        check_credential_spec(&credentials, &container.field("Configs"))?;
+        findings.reject_tasks(credentials.error("credential specs are available only on Windows"));
+    }
+    let selinux = field.field("SELinuxContext");
     Ok(SecurityOptions {
-        no_new_privileges: field.field("NoNewPrivileges")?.flag()?,
-        seccomp: seccomp(&field.field("Seccomp")?)?,
-        apparmor_disabled: field
-            .field("AppArmor")?
-            .field("Mode")?
-            .keyword(&[("default", false), ("disabled", true)])?,
+        no_new_privileges: field.field("NoNewPrivileges").flag(),
+        seccomp: seccomp(&field.field("Seccomp"), findings)?,
+        apparmor_disabled: field.field("AppArmor").field("Mode").text() == "disabled",
         selinux: SelinuxLabel {
-            disabled: selinux.field("Disable")?.flag()?,
-            user: selinux.field("User")?.optional_text()?,
-            role: selinux.field("Role")?.optional_text()?,
-            kind: selinux.field("Type")?.optional_text()?,
-            level: selinux.field("Level")?.optional_text()?,
+            disabled: selinux.field("Disable").flag(),
+            user: selinux.field("User").optional_text(),
+            role: selinux.field("Role").optional_text(),
+            kind: selinux.field("Type").optional_text(),
+            level: selinux.field("Level").optional_text(),
         },
     })
 }
 
-fn seccomp(field: &JsonCursor<'_>) -> Result<Seccomp, SpecError> {
-    let modes = [("default", Some(&Seccomp::Default)), ("unconfined", Some(&Seccomp::Unconfined)), ("custom", None)];
-    let profile = field.field("Profile")?;
-    match field.field("Mode")?.keyword(&modes)? {
-        // Ignoring the profile would run the container with fewer restrictions than requested.
-        Some(_) if profile.is_set() => Err(profile.error("a profile requires the mode \"custom\"")),
-        Some(mode) => Ok(mode.clone()),
-        None => custom_profile(&profile).map(Seccomp::Custom),
+fn check_credential_spec(field: &JsonCursor<'_>, configs: &JsonCursor<'_>) -> Result<(), SpecError> {
+    let sources = ["Config", "File", "Registry"].iter().filter(|key| !field.field(key).text().is_empty());
+    if sources.count() != 1 {
+        let error = field.error("expected exactly one of Config, File and Registry");
+        return Err(error.in_swarm(SwarmError::Conversion, "invalid CredentialSpec"));
     }
+    let config = field.field("Config");
+    let is_source =
+        |item: &JsonCursor<'_>| item.field("Runtime").is_present() && item.field("ConfigID").text() == config.text();
+    if config.text().is_empty() || configs.items().iter().any(is_source) {
+        return Ok(());
+    }
+    Err(config.error("expected the id of an entry of Configs that has Runtime").invalid_in_swarm(format!(
+        "CredentialSpec references config '{:.80}', but that config isn't in config references with RuntimeTarget",
+        config.text()
+    )))
 }
 
-fn custom_profile(field: &JsonCursor<'_>) -> Result<String, SpecError> {
-    let bytes = STANDARD.decode(field.text()?).map_err(|error| field.error(format!("not base64: {error}")))?;
-    let profile: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(&bytes)
-        .map_err(|error| field.error(format!("expected a seccomp profile, which is a JSON object: {error}")))?;
-    Ok(serde_json::Value::Object(profile).to_string())
+fn seccomp(field: &JsonCursor<'_>, findings: &mut Findings) -> Result<Seccomp, SpecError> {
+    let (mode, profile) = (field.field("Mode").text(), field.field("Profile"));
+    let bytes = STANDARD.decode(profile.text()).map_err(|error| profile.error(format!("not base64: {error}")))?;
+    if mode != "custom" {
+        if profile.is_present() {
+            findings.warn(profile.error("ignored: a profile requires the mode \"custom\""));
+        }
+        return Ok(if mode == "unconfined" { Seccomp::Unconfined } else { Seccomp::Default });
+    }
+    let custom = serde_json::from_slice(&bytes)
+        .map(|object| Seccomp::Custom(serde_json::Value::Object(object).to_string()))
+        .map_err(|error| profile.error(format!("expected a seccomp profile, which is a JSON object: {error}")));
+    Ok(findings.or_reject_tasks(custom).unwrap_or_default())
 }

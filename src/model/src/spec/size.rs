@@ -35,6 +35,11 @@ const LIST_LIMITS: &[(&str, usize)] = &[
     ("TaskTemplate.Placement.Constraints", MAX_PLACEMENT_RULES),
     ("TaskTemplate.Placement.Preferences", MAX_PLACEMENT_RULES),
     ("TaskTemplate.Placement.Platforms", MAX_PLACEMENT_RULES),
+    ("TaskTemplate.Resources.Reservations.GenericResources", MAX_LIST),
+    ("Networks", MAX_SERVICE_NETWORKS),
+    ("Networks.*.Aliases", MAX_ALIASES),
+    ("Networks.*.DriverOpts", MAX_LIST),
+    ("TaskTemplate.Networks.*.DriverOpts", MAX_LIST),
     ("TaskTemplate.Networks", MAX_SERVICE_NETWORKS),
     ("TaskTemplate.Networks.*.Aliases", MAX_ALIASES),
 ];
@@ -52,11 +57,11 @@ const TEMPLATE_PATHS: &[&str] = &[
 /// One step of a template counts as this many bytes of the spec, which is what it can produce.
 const BYTES_PER_TEMPLATE_STEP: usize = 64;
 
-/// Returns the fields at `path`. It skips values of the wrong type, which the parser reports.
+/// Returns the fields at `path`.
 fn select<'j>(root: &JsonCursor<'j>, path: &str) -> Vec<JsonCursor<'j>> {
     let step = |field: &JsonCursor<'j>, key: &str| match key {
-        "*" => field.items().unwrap_or_default(),
-        key => field.field(key).into_iter().collect(),
+        "*" => field.items(),
+        key => vec![field.field(key)],
     };
     let mut keys = path.split('.');
     let first = keys.next().map(|key| step(root, key)).unwrap_or_default();
@@ -68,8 +73,8 @@ pub(super) fn check_lists(root: &JsonCursor<'_>) -> Result<(), SpecError> {
     for (path, limit) in LIST_LIMITS {
         for field in select(root, path) {
             let count = match field.raw() {
-                Some(Value::Array(list)) => list.len(),
-                Some(Value::Object(map)) => map.len(),
+                Value::Array(list) => list.len(),
+                Value::Object(map) => map.len(),
                 _ => 0,
             };
             if count > *limit {
@@ -82,12 +87,12 @@ pub(super) fn check_lists(root: &JsonCursor<'_>) -> Result<(), SpecError> {
 
 /// Checks and returns the number of steps that the templates of one task take.
 pub(super) fn check_templates(root: &JsonCursor<'_>) -> Result<usize, SpecError> {
-    let mut counter = template::StepCounter::new(&root.field("Labels")?.text_map()?);
+    let mut counter = template::StepCounter::new(&root.field("Labels").text_map());
     for field in TEMPLATE_PATHS.iter().flat_map(|path| select(root, path)) {
         let values: Vec<&Value> = match field.raw() {
-            Some(Value::Array(list)) => list.iter().collect(),
-            Some(Value::Object(map)) => map.values().collect(),
-            other => other.into_iter().collect(),
+            Value::Array(list) => list.iter().collect(),
+            Value::Object(map) => map.values().collect(),
+            other => vec![other],
         };
         for text in values.into_iter().filter_map(Value::as_str) {
             counter.add(text);
@@ -103,7 +108,7 @@ pub(super) fn check_templates(root: &JsonCursor<'_>) -> Result<usize, SpecError>
 
 /// Checks the number of separately routed ports, and the work that grows with the replicas.
 pub(super) fn check_totals(spec: &ServiceSpec, json_bytes: usize, template_steps: usize) -> Result<(), SpecError> {
-    let error = |field: &str, reason| Err(SpecError { field: field.to_owned(), reason });
+    let error = |field: &str, reason: String| Err(SpecError::new(field, reason));
     let ports = spec.port_groups(&spec.ports).len();
     if ports > MAX_SERVICE_PORTS {
         return error(
@@ -166,7 +171,7 @@ mod tests {
         let list = |entry: fn(usize) -> Value| (0..count).map(entry).collect();
         match path.rsplit('.').next().unwrap() {
             "Options" if path.contains("DNSConfig") => list(|_| json!("rotate")),
-            "Labels" | "Sysctls" | "Options" => (0..count).map(|n| (format!("k{n}"), "v")).collect(),
+            "Labels" | "Sysctls" | "Options" | "DriverOpts" => (0..count).map(|n| (format!("k{n}"), "v")).collect(),
             "Ports" => ports(10_000..10_000 + count, 0),
             "Hosts" => list(|_| json!("10.0.0.1 db")),
             "Nameservers" => list(|_| json!("10.0.0.1")),
@@ -174,6 +179,7 @@ mod tests {
             "Ulimits" => list(|_| json!({"Name": "nofile"})),
             "Constraints" => list(|_| json!("node.labels.a==b")),
             "Preferences" => list(|_| json!({"Spread": {"SpreadDescriptor": "node.labels.a"}})),
+            "GenericResources" => list(|_| json!({"DiscreteResourceSpec": {"Kind": "gpu", "Value": 1}})),
             "Platforms" => list(|_| json!({"OS": "linux"})),
             "Networks" => list(|n| json!({"Target": format!("n{n}")})),
             _ => list(|_| json!("CMD")),
@@ -229,7 +235,12 @@ mod tests {
         assert_eq!(with_labels(20, env, json!(vec!["A={{.Task.Slot}}"; 500])), None);
         assert!(with_labels(120, env, json!([loops, loops])).unwrap().contains("the 50000 steps allowed"));
         for path in TEMPLATE_PATHS {
-            assert!(with_labels(200, path, json!(loops)).unwrap().contains("the 50000 steps allowed"), "{path}");
+            let value = match path.rsplit('.').next().unwrap() {
+                "Env" => json!([loops]),
+                "Labels" | "Options" => json!({"key": loops}),
+                _ => json!(loops),
+            };
+            assert!(with_labels(200, path, value).unwrap().contains("the 50000 steps allowed"), "{path}");
         }
     }
 }

@@ -151,7 +151,7 @@ impl ServiceSpec {
 pub(super) fn check_storage(spec: &ServiceSpec, warnings: &mut Vec<Warning>) -> Result<(), SpecError> {
     let check_flag = |field: String, value: Option<&str>| match value {
         None | Some("true" | "false") => Ok(()),
-        Some(other) => Err(SpecError { field, reason: format!("{}: expected true or false", quoted(other)) }),
+        Some(other) => Err(SpecError::new(field, format!("{}: expected true or false", quoted(other)))),
     };
     for key in [DISPOSABLE_LABEL, STATELESS_LABEL] {
         check_flag(format!("Labels.{key}"), spec.labels.get(key).map(String::as_str))?;

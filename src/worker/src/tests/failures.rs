@@ -23,6 +23,19 @@ fn no_operation_is_sent_before_engine_is_reached() {
 }
 
 #[test]
+fn spec_that_cannot_run_is_rejected_without_engine_operation() {
+    let mut spec = spec();
+    spec.task.container.rejection = Some("Dir: not absolute".to_owned());
+    spec.task.restart.delay = Duration::ZERO;
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, spec));
+    harness.run(secs(20));
+    assert_eq!((harness.phase(1), harness.status(1).error.as_str()), (Rejected, "Dir: not absolute"));
+    assert!(harness.status(1).attempt < 20, "the attempts back off");
+    assert!(harness.ops.is_empty());
+}
+
+#[test]
 fn engine_state_is_reported_once_per_change() {
     let mut harness = Harness::new();
     for _ in 0..2 {

@@ -2,6 +2,7 @@
 use super::*;
 use crate::object::ObjectKind;
 use crate::spec::{MountKind, NodeAttribute};
+use peer_api_types::WarningCode;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -160,19 +161,106 @@ fn recorded_stack_service_parses() {
     assert_eq!(spec.endpoint_mode, EndpointMode::DnsRr);
 }
 
+/// What happens to the tasks of a spec that has a warning.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Tasks {
+    Run,
+    StayPending,
+    AreRejected,
+}
+
+/// Swarm accepts each of these values.
 #[test]
-fn unsupported_setting_is_rejected_with_its_path() {
-    for (path, value) in [
-        ("Networks", json!([{"Target": "net1"}])),
-        ("TaskTemplate.ContainerSpec.Isolation", json!("hyperv")),
-        ("TaskTemplate.ContainerSpec.Privileges.CredentialSpec", json!({"File": "x"})),
-        ("TaskTemplate.Runtime", json!("plugin")),
-        ("TaskTemplate.PluginSpec", json!({"Name": "x"})),
-    ] {
-        let error = parse(&spec_with(path, value)).unwrap_err();
-        assert_eq!(error.field, path);
-        assert!(error.reason.ends_with("not supported yet"), "{error}");
+fn value_that_swarm_stores_is_accepted_with_warning() {
+    use Tasks::*;
+    const ID: &str = "0dc70b6my1rq90l953qsl6ipg";
+    let mount = |kind: &str, source: &str, target: &str| json!([{"Type": kind, "Source": source, "Target": target}]);
+    let secret = |file: Value| json!({"SecretID": ID, "SecretName": "token", "File": file});
+    let resource =
+        |spec: &str, kind: &str, value: Value| json!({"GenericResources": [{spec: {"Kind": kind, "Value": value}}]});
+    let container = [
+        ("Isolation", json!("hyperv"), AreRejected, "only on Windows"),
+        ("Privileges.CredentialSpec", json!({"File": "x"}), AreRejected, "only on Windows"),
+        ("Privileges.Seccomp", json!({"Mode": "custom"}), AreRejected, "expected a seccomp profile"),
+        // The profile is the word "unconfined", which would turn the filter off in the engine.
+        ("Privileges.Seccomp", json!({"Mode": "custom", "Profile": "dW5jb25maW5lZA=="}), AreRejected, "JSON object"),
+        ("Privileges.Seccomp", json!({"Profile": "e30="}), Run, "requires the mode"),
+        ("Env", json!(["A=1", "=x"]), AreRejected, "has no name: expected KEY=VALUE"),
+        ("Env", json!(["A=\u{0}"]), AreRejected, "NUL"),
+        ("Dir", json!("srv"), AreRejected, "not absolute"),
+        ("StopSignal", json!("SIGNOPE"), AreRejected, "is not a signal"),
+        ("StopGracePeriod", json!(-1), Run, "negative"),
+        ("Hosts", json!(["db 10.0.0.9"]), AreRejected, "expected IP_ADDRESS HOSTNAME"),
+        ("Hosts", json!(["db"]), Run, "ignored"),
+        ("DNSConfig.Nameservers", json!(["dns.example"]), Run, "not an IP address"),
+        ("Ulimits", json!([{"Name": "nofile", "Soft": 9, "Hard": 8}]), AreRejected, "more than the hard limit"),
+        ("Ulimits", json!([{"Soft": 9}]), AreRejected, "missing"),
+        ("OomScoreAdj", json!(1001), AreRejected, "out of range"),
+        ("CapabilityAdd", json!([""]), AreRejected, "empty"),
+        ("Healthcheck.Test", json!(["RUN", "x"]), AreRejected, "expected NONE, CMD or CMD-SHELL"),
+        ("Healthcheck.Test", json!(["CMD"]), AreRejected, "expected a command"),
+        ("Mounts", mount("volume", "data", "data"), AreRejected, "not absolute"),
+        ("Mounts", mount("volume", "data", "/./"), AreRejected, "root"),
+        ("Mounts", mount("volume", "/srv", "/data"), AreRejected, "a mount of type bind for a path"),
+        ("Mounts", mount("bind", "srv", "/data"), AreRejected, "a bind mount needs an absolute path"),
+        ("Mounts", mount("tmpfs", "data", "/data"), AreRejected, "must not have a source"),
+        ("Mounts", mount("npipe", "data", "/data"), AreRejected, "npipe are not supported"),
+        (
+            "Mounts",
+            json!([{"Type": "tmpfs", "Target": "/a"}, {"Type": "tmpfs", "Target": "/a/"}]),
+            AreRejected,
+            "twice",
+        ),
+        ("Secrets", json!([secret(json!({"Name": "x", "UID": "root"}))]), AreRejected, "not a number"),
+        ("Secrets", json!([secret(json!({"Name": "/x/.."}))]), AreRejected, "is a directory"),
+        ("Secrets", json!([secret(json!({"Name": "x", "Mode": 0o17777}))]), Run, "are ignored"),
+        (
+            "Secrets",
+            json!([secret(json!({"Name": "x"})), secret(json!({"Name": "./x"}))]),
+            AreRejected,
+            "target of two",
+        ),
+        ("Configs", json!([{"ConfigID": ID, "ConfigName": "c", "Runtime": {}}]), Run, "has no effect"),
+    ];
+    let task = [
+        ("Placement.Constraints", json!(["node.color!=red"]), StayPending, "unknown node attribute"),
+        ("Placement.Constraints", json!(["node.role==leader"]), StayPending, "expected manager or worker"),
+        ("Placement.Constraints", json!(["node.ip!=10.0.0.0/33"]), StayPending, "neither an IP address"),
+        ("Placement.Preferences", json!([{"Spread": {"SpreadDescriptor": "zone"}}]), Run, "unknown node attribute"),
+        ("Resources.Reservations", resource("NamedResourceSpec", "gpu", json!("a")), StayPending, "not a named unit"),
+        ("Resources.Reservations", resource("DiscreteResourceSpec", "a b", json!(1)), StayPending, "not a valid"),
+        ("Resources.Reservations", resource("DiscreteResourceSpec", "gpu", json!(-1)), Run, "negative"),
+        ("Networks", json!([{"Target": "front"}, {"Target": "host"}]), AreRejected, "cannot also be attached"),
+        ("Networks", json!([{"Target": "front"}, {"Target": "bridge"}]), Run, "not also attached"),
+    ];
+    let service = [
+        ("EndpointSpec.Ports", json!([{"PublishedPort": 80}]), Run, "not published"),
+        ("EndpointSpec.Ports", json!([{"TargetPort": 80, "PublishedPort": 65_536}]), AreRejected, "out of range"),
+        ("RollbackConfig.MaxFailureRatio", json!(2), Run, "the default is used"),
+    ];
+    for (parent, rows) in [("TaskTemplate.ContainerSpec.", &container[..]), ("TaskTemplate.", &task), ("", &service)] {
+        for (key, value, tasks, reason) in rows {
+            let path = format!("{parent}{key}");
+            let (spec, warnings) = parse_with_warnings(&spec_with(&path, value.clone())).expect(&path);
+            let [Warning { message, .. }] = &warnings[..] else { panic!("{path}: {warnings:?}") };
+            assert!(message.starts_with(&path) && message.contains(reason), "{message}");
+            assert_eq!(spec.task.container.rejection.is_some(), *tasks == AreRejected, "{message}");
+            let is_unknown = |c: &crate::spec::Constraint| matches!(c.attribute, NodeAttribute::Unknown(_));
+            let is_unschedulable = spec.task.placement.constraints.iter().any(is_unknown)
+                || !spec.task.resources.reserve_generic.is_empty();
+            assert_eq!(is_unschedulable, *tasks == StayPending, "{message}");
+        }
     }
+}
+
+#[test]
+fn top_level_networks_apply_unless_task_has_its_own() {
+    let mut spec = minimal();
+    spec["Networks"] = json!([{"Target": "outer", "DriverOpts": {"a": "b"}}]);
+    let networks = |spec: &Value| parse(&spec.to_string()).unwrap().task.container.networks;
+    assert_eq!((&*networks(&spec)[0].target, &*networks(&spec)[0].driver_options["a"]), ("outer", "b"));
+    spec["TaskTemplate"]["Networks"] = json!([{"Target": "bridge"}]);
+    assert_eq!(networks(&spec), []);
 }
 
 #[test]
@@ -193,22 +281,6 @@ fn security_options_are_parsed() {
         selinux: SelinuxLabel { kind: Some("svirt_t".into()), level: Some("s0:c1".into()), ..Default::default() },
     };
     assert_eq!(parsed(all), expected);
-}
-
-#[test]
-fn invalid_security_option_is_rejected_with_its_path() {
-    for (value, field) in [
-        (json!({"Seccomp": {"Mode": "strict"}}), "Seccomp.Mode"),
-        (json!({"Seccomp": {"Mode": "custom"}}), "Seccomp.Profile"),
-        (json!({"Seccomp": {"Mode": "custom", "Profile": "{}"}}), "Seccomp.Profile"),
-        // The profile is the word "unconfined", which would turn the filter off in the engine.
-        (json!({"Seccomp": {"Mode": "custom", "Profile": "dW5jb25maW5lZA=="}}), "Seccomp.Profile"),
-        (json!({"Seccomp": {"Profile": "e30="}}), "Seccomp.Profile"),
-        (json!({"AppArmor": {"Mode": "my-profile"}}), "AppArmor.Mode"),
-    ] {
-        let path = "TaskTemplate.ContainerSpec.Privileges";
-        assert_eq!(parse(&spec_with(path, value)).unwrap_err().field, format!("{path}.{field}"));
-    }
 }
 
 #[test]
@@ -243,22 +315,15 @@ fn file_targets_match_docker_and_invalid_ones_are_rejected() {
         let file = spec.task.container.files[0].clone();
         (file.target, file.uid, file.gid, file.mode)
     };
-    assert_eq!(target("Secret", json!({ "Name": "x" })), ("/run/secrets/x".to_owned(), 0, 0, 0o444));
+    assert_eq!(target("Secret", json!({ "Name": "x" })), ("/run/secrets/x".to_owned(), 0, 0, 0));
     let owned = json!({ "Name": "/etc/x", "UID": "5", "GID": "6", "Mode": 0o400 });
     assert_eq!(target("Secret", owned), ("/etc/x".to_owned(), 5, 6, 0o400));
     assert_eq!(target("Config", json!({ "Name": "x" })).0, "/x");
-    for (file, field) in [
-        (json!({ "Name": "../x" }), "[0].File.Name"),
-        (json!({ "Name": "x/" }), "[0].File.Name"),
-        (json!({ "Name": "x", "UID": "root" }), "[0].File.UID"),
-        (json!({ "Name": "x", "Mode": 0o17777 }), "[0].File.Mode"),
-        (json!(null), "[0].File"),
-    ] {
-        assert_eq!(parse(&spec_with(path, secret(file))).unwrap_err().field, format!("{path}{field}"));
-    }
+    assert_eq!(target("Secret", json!({ "Name": "../x/" })).0, "/run/x");
+    assert_eq!(parse(&spec_with(path, secret(json!(null)))).unwrap_err().field, format!("{path}[0].File"));
     let twice = json!([
         { "SecretID": ID, "SecretName": "a", "File": { "Name": "x" } },
-        { "SecretID": ID, "SecretName": "b", "File": { "Name": "/run/secrets/x" } }]);
+        { "SecretID": ID, "SecretName": "b", "File": { "Name": "x" } }]);
     assert!(parse(&spec_with(path, twice)).unwrap_err().reason.contains("target of two"));
     let bad_id = json!([{ "SecretID": "x", "SecretName": "a", "File": { "Name": "x" } }]);
     assert_eq!(parse(&spec_with(path, bad_id)).unwrap_err().field, format!("{path}[0].SecretID"));
@@ -297,9 +362,8 @@ fn invalid_value_error_names_its_field() {
         ("Mode.Replicated.Replicas", json!(1.5), "", "expected a whole number, found 1.5"),
         ("Mode.Replicated.Replicas", json!("2"), "", "expected a whole number, found a string"),
         ("UpdateConfig.Parallelism", json!(-1), "", "negative"),
-        ("UpdateConfig.Parallelism", json!(1u64 << 40), "", "too large"),
         ("UpdateConfig.Delay", json!(-5), "", "-5 ns is negative"),
-        ("UpdateConfig.Delay", json!("10s"), "", "expected nanoseconds as a number, found \"10s\""),
+        ("UpdateConfig.Delay", json!("10s"), "", "expected a whole number, found a string"),
         ("UpdateConfig.Monitor", json!(-5), "", "negative"),
         ("UpdateConfig.MaxFailureRatio", json!(1.1), "", "1.1 is out of range: expected 0 to 1"),
         ("UpdateConfig.MaxFailureRatio", json!(-0.1), "", "out of range"),
@@ -312,6 +376,9 @@ fn invalid_value_error_names_its_field() {
         ("TaskTemplate.RestartPolicy.MaxAttempts", json!(-1), "", "negative"),
         ("TaskTemplate.ForceUpdate", json!(-1), "", "negative"),
         ("TaskTemplate.LogDriver.Options", json!({"a": null, "b": 1}), "[\"b\"]", "expected a string"),
+        ("TaskTemplate.Runtime", json!("plugin"), "", "expected container"),
+        ("TaskTemplate.ContainerSpec.Privileges.CredentialSpec", json!({}), "", "expected exactly one"),
+        ("TaskTemplate.ContainerSpec.Privileges.Seccomp.Profile", json!("{}"), "", "not base64"),
         ("EndpointSpec.Mode", json!("dns"), "", "expected vip or dnsrr"),
     ]
     .into_iter()
@@ -321,63 +388,31 @@ fn invalid_value_error_names_its_field() {
             (CONTAINER, "Image", json!(""), "", "missing: expected an image"),
             (CONTAINER, "Image", json!("a b"), "", "\"a b\" is not an image reference"),
             (CONTAINER, "Image", json!("Nginx"), "", "lower case"),
-            (CONTAINER, "Env", json!(["A=1", "=x"]), "[1]", "has no name: expected KEY=VALUE"),
-            (CONTAINER, "Env", json!([""]), "[0]", "has no name"),
-            (CONTAINER, "Env", json!(["A=\u{0}"]), "[0]", "NUL"),
             (CONTAINER, "Env", json!(["A={{.Task.Nope}}"]), "[0]", "unknown template"),
             (CONTAINER, "Hostname", json!("{{.Task"), "", "unclosed template action"),
-            (CONTAINER, "Dir", json!("srv"), "", "not absolute"),
-            (CONTAINER, "StopSignal", json!("SIGNOPE"), "", "is not a signal"),
-            (CONTAINER, "StopGracePeriod", json!(-1), "", "negative"),
-            (CONTAINER, "Hosts", json!(["db 10.0.0.9"]), "[0]", "expected IP_ADDRESS HOSTNAME"),
-            (CONTAINER, "DNSConfig", json!({"Nameservers": ["dns.example"]}), ".Nameservers[0]", "not an IP address"),
-            (CONTAINER, "Ulimits", json!([{"Name": "nofile", "Soft": 9, "Hard": 8}]), "[0].Soft", "more than the hard limit"),
-            (CONTAINER, "Ulimits", json!([{"Soft": 9}]), "[0].Name", "missing"),
-            (CONTAINER, "OomScoreAdj", json!(1001), "", "out of range"),
-            (CONTAINER, "CapabilityAdd", json!([""]), "[0]", "empty"),
-            (CONTAINER, "Healthcheck", json!({"Test": ["RUN", "x"]}), ".Test", "expected NONE, CMD or CMD-SHELL"),
-            (CONTAINER, "Healthcheck", json!({"Test": ["CMD"]}), ".Test", "expected a command"),
             (CONTAINER, "Healthcheck", json!({"Interval": 10}), ".Interval", "10 ns is too short"),
             (CONTAINER, "Healthcheck", json!({"Timeout": -1}), ".Timeout", "negative"),
             (CONTAINER, "Healthcheck", json!({"Retries": -1}), ".Retries", "negative"),
-            (CONTAINER, "Mounts", mount(json!({"Target": "data"})), "[0].Target", "not absolute"),
-            (CONTAINER, "Mounts", mount(json!({"Target": ""})), "[0].Target", "not absolute"),
-            (CONTAINER, "Mounts", mount(json!({"Target": "/./"})), "[0].Target", "root"),
-            (CONTAINER, "Mounts", mount(json!({"Source": "/srv"})), "[0].Source", "a mount of type bind for a path"),
             (CONTAINER, "Mounts", mount(json!({"Source": "v-{{.Task.Slto}}"})), "[0].Source", "unknown template"),
             (CONTAINER, "Mounts", mount(json!({"Target": "/data/{{.Task"})), "[0].Target", "unclosed template action"),
-            (CONTAINER, "Mounts", mount(json!({"Type": "bind", "Source": "srv"})), "[0].Source", "a bind mount needs an absolute path"),
-            (CONTAINER, "Mounts", mount(json!({"Type": "bind", "Source": null})), "[0].Source", "a bind mount needs an absolute path"),
-            (CONTAINER, "Mounts", mount(json!({"Type": "tmpfs"})), "[0].Source", "must not have a source"),
-            (CONTAINER, "Mounts", mount(json!({"Type": "npipe"})), "[0].Type", "npipe are not supported yet"),
-            (CONTAINER, "Mounts", mount(json!({"Type": "cluster"})), "[0].Type", "cluster are not supported yet"),
             (CONTAINER, "Mounts", mount(json!({"Type": "nfs"})), "[0].Type", "unknown value \"nfs\""),
             (CONTAINER, "Mounts", mount(json!({"VolumeOptions": 1})), "[0].VolumeOptions", "expected an object"),
             (
                 CONTAINER,
                 "Mounts",
-                json!([{"Type": "tmpfs", "Target": "/a/b"}, {"Type": "tmpfs", "Target": "/a//b/"}]),
+                json!([{"Type": "tmpfs", "Target": "/a/b"}, {"Type": "tmpfs", "Target": "/a/b"}]),
                 "[1].Target",
                 "mounted twice",
             ),
             (PLACEMENT, "Constraints", json!(["node.role==worker", "node.role=worker"]), "[1]", "expected == or !="),
-            (PLACEMENT, "Constraints", json!(["node.color==red"]), "[0]", "unknown node attribute"),
-            (PLACEMENT, "Preferences", json!([{}]), "[0].Spread.SpreadDescriptor", "missing"),
-            (PLACEMENT, "Preferences", json!([{"Spread": {"SpreadDescriptor": "zone"}}]), "[0].Spread.SpreadDescriptor", "unknown"),
             (PLACEMENT, "MaxReplicas", json!(-1), "", "negative"),
-            (RESOURCES, "Limits", json!({"NanoCPUs": -1}), ".NanoCPUs", "negative"),
+            (RESOURCES, "Limits", json!({"NanoCPUs": -1}), ".NanoCPUs", "at least 1000000"),
             (RESOURCES, "Limits", json!({"NanoCPUs": 999_999}), ".NanoCPUs", "at least 1000000"),
             (RESOURCES, "Limits", json!({"MemoryBytes": 1024}), ".MemoryBytes", "at least 4194304 (4 MiB)"),
-            (RESOURCES, "Limits", json!({"Pids": -1}), ".Pids", "negative"),
             (RESOURCES, "Reservations", json!({"NanoCPUs": 10}), ".NanoCPUs", "at least 1000000"),
             (RESOURCES, "Reservations", json!({"MemoryBytes": 10}), ".MemoryBytes", "at least 4194304"),
             ("EndpointSpec", "Ports", json!({}), "", "expected a list"),
-            ("EndpointSpec", "Ports", port(json!({"TargetPort": 0})), "[0].TargetPort", "expected 1 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"TargetPort": null})), "[0].TargetPort", "expected 1 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"TargetPort": 65_536})), "[0].TargetPort", "expected 1 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"PublishedPort": -1})), "[0].PublishedPort", "expected 0 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"Protocol": "icmp"})), "[0].Protocol", "expected tcp or udp or sctp"),
-            ("EndpointSpec", "Ports", port(json!({"PublishMode": "x"})), "[0].PublishMode", "expected ingress or host"),
+            ("EndpointSpec", "Ports", port(json!({"PublishedPort": -1})), "[0].PublishedPort", "negative"),
             (
                 "EndpointSpec",
                 "Ports",
@@ -416,9 +451,9 @@ fn ports_with_different_protocol_or_no_number_do_not_collide() {
 }
 
 #[test]
-fn omitted_monitor_is_five_seconds_and_explicit_zero_is_zero() {
+fn omitted_or_zero_monitor_is_five_seconds() {
     assert_eq!(parse_valid("UpdateConfig", json!({"Parallelism": 1})).update.monitor, Duration::from_secs(5));
-    assert_eq!(parse_valid("UpdateConfig.Monitor", json!(0)).update.monitor, Duration::ZERO);
+    assert_eq!(parse_valid("UpdateConfig.Monitor", json!(0)).update.monitor, Duration::from_secs(5));
     assert_eq!(parse_valid("TaskTemplate.RestartPolicy.Delay", json!(0)).task.restart.delay, Duration::ZERO);
     assert_eq!(parse_valid("UpdateConfig", json!({})).update.parallelism, 0, "as in Docker");
 }
@@ -475,7 +510,7 @@ fn malformed_json_error_includes_position() {
 
 #[test]
 fn oversized_spec_is_rejected_before_parsing() {
-    let error = parse(&"x".repeat(MAX_SPEC_BYTES + 1)).unwrap_err();
+    let error = parse(&"x".repeat(crate::limits::MAX_SPEC_BYTES + 1)).unwrap_err();
     assert_eq!(error.to_string(), "ServiceSpec: 1048577 bytes, more than the 1048576 allowed");
 }
 
@@ -559,33 +594,24 @@ fn mount_templates_are_validated_without_expansion() {
 }
 
 #[test]
-fn host_network_excludes_other_networks_and_ingress_ports() {
+fn host_network_reaches_only_target_port_in_host_mode() {
     let parse_with = |networks: Value, ports: Value| {
         let text = spec_with("TaskTemplate.Networks", networks);
         let mut spec: Value = serde_json::from_str(&text).unwrap();
         spec["EndpointSpec"] = json!({"Ports": ports});
-        parse(&spec.to_string())
+        parse_with_warnings(&spec.to_string()).unwrap()
     };
     let host = || json!([{"Target": "host", "Aliases": ["web"]}]);
     let port =
         |published: u16, mode: &str| json!([{"TargetPort": 80, "PublishedPort": published, "PublishMode": mode}]);
-    let spec = parse_with(host(), port(80, "host")).unwrap();
+    let (spec, warnings) = parse_with(host(), port(80, "host"));
+    assert_eq!(warnings, []);
     assert!(spec.task.container.host_network && spec.task.container.networks.is_empty());
     assert_eq!(spec.host_ports().count(), 1, "the scheduler needs the host port");
-    for (networks, ports, field, expected) in [
-        (host(), port(80, "ingress"), "EndpointSpec.Ports[0].PublishMode", "cannot be reached through the mesh"),
-        (host(), port(8080, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 8080"),
-        (host(), port(0, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 0"),
-        (
-            json!([{"Target": "front"}, {"Target": "host"}]),
-            json!([]),
-            "TaskTemplate.Networks",
-            "cannot also be attached to \"front\"",
-        ),
-    ] {
-        let error = parse_with(networks, ports).unwrap_err();
-        assert!(error.field == field && error.reason.contains(expected), "{error}");
-    }
+    let rejection = parse_with(host(), port(80, "ingress")).0.task.container.rejection.unwrap();
+    assert!(rejection.starts_with("EndpointSpec.Ports[0].PublishMode: a container on the host network"), "{rejection}");
+    let (spec, warnings) = parse_with(host(), port(8080, "host"));
+    assert!(spec.task.container.rejection.is_none() && warnings[0].message.ends_with("its target port 80"));
 }
 
 #[test]
@@ -641,15 +667,7 @@ fn generic_resources_are_reserved_by_number() {
     let gpu = |count: i64| json!({"DiscreteResourceSpec": {"Kind": "gpu", "Value": count}});
     let spec = parse_valid(PATH, json!([gpu(2), {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 0}}]));
     assert_eq!(spec.task.resources.reserve_generic, [("gpu".to_owned(), 2)].into());
-    for (value, field, expected) in [
-        (json!([gpu(1), gpu(2)]), "[1].DiscreteResourceSpec", "given twice"),
-        (json!([gpu(-1)]), "[0].DiscreteResourceSpec.Value", "negative"),
-        (json!([{}]), "[0].DiscreteResourceSpec", "not a valid resource kind"),
-        (json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]), "[0].NamedResourceSpec", "reserves a number"),
-    ] {
-        let error = parse(&spec_with(PATH, value)).unwrap_err();
-        assert!(error.field == format!("{PATH}{field}") && error.reason.contains(expected), "{error}");
-    }
+    assert_eq!(parse_valid(PATH, json!([gpu(1), gpu(2)])).task.resources.reserve_generic["gpu"], 3);
 }
 
 #[test]
