@@ -14,5 +14,5 @@ mod hash;
 pub mod invariants;
 pub mod lab;
 pub mod model_check;
-mod rng;
+pub mod rng;
 pub mod sim;

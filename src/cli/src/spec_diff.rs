@@ -1,7 +1,7 @@
 //! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
 //! treats as equivalent do not differ.
 
-use peer_api_types::{ResolutionMode, ServiceSpec, omit_empty};
+use peer_api_types::{FailureAction, ResolutionMode, ServiceSpec, omit_empty};
 use peer_compose::DEPLOY_STAMP_LABEL;
 use peer_model::spec::CanonicalSpec;
 use serde_json::{Value, json};
@@ -80,6 +80,9 @@ fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
     }
     if let Some(endpoint) = &mut spec.endpoint_spec {
         endpoint.mode.take_if(|mode| *mode == ResolutionMode::Vip);
+    }
+    for config in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
+        config.failure_action.take_if(|action| *action == FailureAction::Pause);
     }
     // The mode is not stripped: `Global: {}` and `Replicas: 0` look empty but are significant.
     let mode = ServiceSpec { mode: spec.mode.take(), ..Default::default() };

@@ -4,7 +4,9 @@
 //! requests for one group of endpoints, and removes the objects that it creates.
 
 mod compare;
+mod generated_specs;
 mod harness;
+mod services;
 
 use harness::Pair;
 use serde_json::json;
@@ -21,5 +23,10 @@ fn api_responses_match_swarm() {
     pair.get("/secrets");
     pair.delete("/secrets/a");
     pair.message("not found").get("/secrets/a");
+    services::lifecycle(&mut pair);
+    services::endpoints(&mut pair);
+    services::task_states(&mut pair);
+    services::additional_specs(&mut pair);
+    generated_specs::specs(&mut pair);
     pair.finish();
 }

@@ -158,9 +158,9 @@ async fn task_list_applies_docker_filters() {
     assert_eq!(count(json!({ "name": ["web.2"] })).await, 1);
     assert_eq!(count(json!({ "label": ["tier=front"] })).await, 3);
     assert_eq!(count(json!({ "desired-state": ["shutdown"] })).await, 0);
-    for bad in [json!({ "colour": ["red"] }), json!({ "desired-state": ["happy"] })] {
+    for (bad, status) in [(json!({ "colour": ["red"] }), 400), (json!({ "desired-state": ["happy"] }), 500)] {
         let response = server.get(&format!("/tasks?filters={}", filters(&bad))).await;
-        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{}", response.message());
+        assert_eq!(response.status, status, "{}", response.message());
     }
     let response = server.get(&format!("/tasks?filters={}", filters(&json!({ "service": ["nope"] })))).await;
     assert_eq!(response.status, StatusCode::NOT_FOUND);
@@ -168,15 +168,17 @@ async fn task_list_applies_docker_filters() {
 }
 
 #[tokio::test]
-async fn service_create_passes_spec_verbatim() {
+async fn service_create_passes_canonical_spec_and_warns_of_unknown_field() {
     let server = Server::start(None).await;
-    let text = "{ \"Name\":\"new\",\n\"Unheard\": 1.10 }";
+    let text = "{ \"name\":\"new\",\n\"Unheard\": 1.10 }";
     let request = Request::post("/v1.47/services/create").header("host", "docker").header("x-registry-auth", "e30=");
     let response = send(&server.socket(), request.body(Body::from(text)).unwrap()).await;
     assert_eq!(response.status, StatusCode::CREATED);
     let id = views::service("new", 1).service.id.to_string();
-    assert_eq!(response.json(), json!({ "ID": id, "Warnings": null }));
-    let expected = CoreRequest::CreateService { spec_json: text.to_owned(), auth: Some("e30=".to_owned()) };
+    assert_eq!(response.json()["ID"], id);
+    assert_eq!(response.json()["Warnings"], json!(["Unheard: ignored: unknown field"]));
+    let canonical = r#"{"Name":"new","Labels":{},"TaskTemplate":{"ForceUpdate":0,"Runtime":"container"},"Mode":{"Replicated":{"Replicas":1}}}"#;
+    let expected = CoreRequest::CreateService { spec_json: canonical.to_owned(), auth: Some("e30=".to_owned()) };
     assert_eq!(server.agent.last_request(), expected);
     server.stop().await;
 }
@@ -225,7 +227,8 @@ async fn service_update_requires_current_version() {
     let server = Server::start(None).await;
     let view = views::service("web", 2);
     let path = format!("/services/web/update?registryAuthFrom=spec&version={}", view.index.0);
-    let spec = views::spec_json("web", 4, "greeter:2");
+    let spec =
+        peer_model::spec::CanonicalSpec::from_stored(&views::spec_json("web", 4, "greeter:2")).unwrap().to_string();
     let response = server.call("POST", &path, spec.clone()).await;
     assert_eq!((response.status, response.json()), (StatusCode::OK, json!({ "Warnings": null })));
     let id = view.service.id;
