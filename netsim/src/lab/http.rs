@@ -74,6 +74,12 @@ pub struct Response {
 }
 
 impl Response {
+    /// Returns the value of a header.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
+        headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    }
+
     /// Returns whether the server announced that it closes the connection.
     pub fn closes_connection(&self) -> bool {
         self.head.to_ascii_lowercase().contains("\r\nconnection: close\r\n")
@@ -130,17 +136,22 @@ pub fn request_with_timeout(
     body: Option<&Value>,
 ) -> Result<String> {
     let body = body.map(Value::to_string).unwrap_or_default();
+    let Response { status, body, .. } = send(timeout, socket, method, path, &body)?;
+    if !(200..300).contains(&status) {
+        bail!("{method} {path}: {status} {}", body.trim());
+    }
+    Ok(body)
+}
+
+/// Sends a request to a Unix socket and returns the response, whatever its status is.
+pub fn send(timeout: Duration, socket: &Path, method: &str, path: &str, body: &str) -> Result<Response> {
     let request = format!(
         "{method} {path} HTTP/1.0\r\nHost: lab\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
     let describe = || format!("{method} {path} at {}", socket.display());
     let mut stream = UnixStream::connect(socket).with_context(describe)?;
-    let Response { status, body, .. } = round_trip(&mut stream, &request, timeout).with_context(describe)?;
-    if !(200..300).contains(&status) {
-        bail!("{method} {path}: {status} {}", body.trim());
-    }
-    Ok(body)
+    round_trip(&mut stream, &request, timeout).with_context(describe)
 }
 
 /// Like [`request`], but parses the body as JSON. An empty body becomes `Null`.

@@ -9,6 +9,7 @@ mod attachments;
 mod bench;
 mod chaos;
 mod demo_command;
+mod differential;
 mod docker_cli;
 mod docker_socket;
 mod examples;
