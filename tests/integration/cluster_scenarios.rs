@@ -134,7 +134,8 @@ impl TestCluster {
 
     async fn set_availability(&self, via_node: usize, node: usize, availability: Availability) {
         let id = self.demo.agent(node).unwrap().node;
-        let request = Request::UpdateNode { id, version: None, availability: Some(availability), labels: None };
+        let request =
+            Request::UpdateNode { id, version: None, availability: Some(availability), labels: None, name: None };
         self.request(via_node, request).await.unwrap();
     }
 

@@ -1,14 +1,51 @@
 //! Checks the Docker compatibility document against the Docker CLI in `PATH`.
 //!
 //! The document must list every flag of every swarm-mode command, and each example command in it
-//! must have the documented result.
+//! must have the documented result. Its section on differences is generated from
+//! `tests/differences.toml`.
 
 use crate::support::cli::{CliCommand, CliHarness, docker};
 use crate::support::require_program;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::path::Path;
 
 const COMPAT_DOC: &str = include_str!("../../docs/reference/compatibility.md");
 const STACK: &str = "services: {web: {image: 'demo/greeter:1', deploy: {update_config: {monitor: 100ms}}}}\n";
+
+/// Renders the list of differences as one table for each area.
+fn render_differences() -> String {
+    let list: toml::Table = include_str!("../differences.toml").parse().unwrap();
+    let entries = list["difference"].as_array().unwrap();
+    let mut text =
+        String::from("\nThese differences are intended. This section is generated from `tests/differences.toml`.\n");
+    let mut ids = BTreeSet::new();
+    for (area, title) in [("api", "API"), ("runtime", "Tasks and networks"), ("compose", "Compose files")] {
+        let mut header = Some(format!("\n### {title}\n\n| Swarm | peer | Reason |\n|---|---|---|\n"));
+        for entry in entries.iter().filter(|entry| entry["area"].as_str() == Some(area)) {
+            let [id, swarm, peer, reason] = ["id", "swarm", "peer", "reason"].map(|key| entry[key].as_str().unwrap());
+            ids.insert(id);
+            writeln!(text, "{}| {swarm} | {peer} | {reason} |", header.take().unwrap_or_default()).unwrap();
+        }
+    }
+    assert_eq!(ids.len(), entries.len(), "an entry has an unknown area or repeats an id");
+    text
+}
+
+#[test]
+fn differences_section_matches_the_list() {
+    const HEADING: &str = "\n## Differences from Swarm\n";
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/compatibility.md");
+    let page = std::fs::read_to_string(&path).unwrap();
+    let (before, rest) = page.split_once(HEADING).unwrap();
+    let (_, after) = rest.split_once("\n## ").unwrap();
+    let current = format!("{before}{HEADING}{}\n## {after}", render_differences());
+    if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
+        std::fs::write(&path, &current).unwrap();
+    } else {
+        assert!(page == current, "{} is out of date; run this test with INSTA_UPDATE=always", path.display());
+    }
+}
 
 /// Returns the documented flags, keyed by command (for example "service create").
 fn documented_flags() -> BTreeMap<&'static str, BTreeSet<&'static str>> {

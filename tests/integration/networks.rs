@@ -32,7 +32,8 @@ async fn created_network_has_its_subnet_at_once_and_can_be_removed() {
 
     cli.try_run(0, "network create --subnet 10.9.0.0/16 other").await.expect_error("of network back");
     cli.try_run(0, "network create -d bridge other").await.expect_error("--driver");
-    cli.try_run(0, "network rm ingress").await.expect_error("cannot be removed");
+    assert_eq!(cli.run(0, "network rm ingress").await, "ingress\n");
+    cli.try_run(0, "service create -d -p 18080:80 demo/greeter:1").await.expect_error("no ingress network");
     assert_eq!(cli.run(0, "network rm back").await, "back\n");
     cli.try_run(0, "network rm back").await.expect_error("no such network: back");
     assert_eq!(cli.run(0, "network rm --force back").await, "");

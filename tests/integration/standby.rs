@@ -83,7 +83,7 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     node1.expect_failure("service create demo/greeter:1", "This node is not a swarm manager").await;
     node1.expect_failure("swarm leave", "This node is not part of a swarm").await;
     node1.expect_failure("swarm init --autolock", "does not support autolock").await;
-    node1.expect_failure("swarm init --cert-expiry 24h", "--cert-expiry: not supported").await;
+    node1.expect_failure("swarm init --external-ca protocol=cfssl,url=https://ca", "external CAs").await;
     node1.expect_failure("swarm init --force-new-cluster", "peer cluster recover").await;
     node1.expect_failure("swarm init --advertise-addr nosuch0", "invalid advertise address").await;
     node1.expect_failure("swarm join --token SWMTKN-1-a-b 127.0.0.1", "a Docker Swarm token").await;

@@ -206,7 +206,8 @@ fn build_request(cluster: &Cluster, node: usize, op: &Op) -> Option<(Request, Ke
         Op::Availability { target: n, to } => {
             let id = target(*n)?;
             let availability: Availability = to.parse().ok()?;
-            let request = Request::UpdateNode { id, version: None, availability: Some(availability), labels: None };
+            let request =
+                Request::UpdateNode { id, version: None, availability: Some(availability), labels: None, name: None };
             (request, Key::NodeSpec(id))
         }
         Op::CreateNetwork { network, spec } => {

@@ -8,12 +8,12 @@ use super::options::check_address_family;
 use super::{Agent, AgentConfig, EngineChoice, ExitReason, JoinTarget};
 use anyhow::Context;
 use futures_util::future::BoxFuture;
-use peer_api::{BootstrapParams, ModeSwitch, StandbyCommand, StandbyRequest};
+use peer_api::{BootstrapParams, ModeSwitch, SWARM_SUBNET_SIZE, StandbyCommand, StandbyRequest};
 use peer_engine::AnyEngine;
 use peer_identity::DataDir;
 use peer_identity::data_dir::MEMBER;
 use peer_model::ids::NodeId;
-use peer_model::network::NetworkSettingsChange;
+use peer_model::network::{NetworkSettingsChange, PREFERRED_POOL, SWARM_POOL};
 use peer_model::node::Availability;
 use peer_transport::JoinError;
 use serde::{Deserialize, Serialize};
@@ -249,6 +249,11 @@ async fn become_member(
     DataDir::open(&config.data_dir)?.allow_new_membership()?;
     let mut config = save_overrides(&params, config)?;
     // These settings are part of the cluster's state, so they are not saved with the overrides.
+    if params.join.is_none() && config.network.address_pools.is_none() {
+        config.network.subnet_prefix_len.get_or_insert(SWARM_SUBNET_SIZE);
+        // A machine with a route to all of Swarm's pool cannot use it, and gets peer's defaults.
+        config.network.address_pools = (!peer_netd::is_routed(PREFERRED_POOL)).then(|| vec![SWARM_POOL]);
+    }
     config.network = NetworkSettingsChange {
         address_pools: params.network.address_pools.or(config.network.address_pools),
         subnet_prefix_len: params.network.subnet_prefix_len.or(config.network.subnet_prefix_len),

@@ -76,10 +76,10 @@ lossless_struct! {
 pub struct TlsInfo {
     /// The CA certificate, in PEM format.
     pub trust_root: String,
-    /// The issuer's subject, in base64. Only Docker Swarm sets it.
+    /// The issuer's subject, in base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cert_issuer_subject: String,
-    /// The issuer's public key, in base64. Only Docker Swarm sets it.
+    /// The issuer's public key, in base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cert_issuer_public_key: String,
     /// Fields that this type does not declare.

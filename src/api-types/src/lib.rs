@@ -6,6 +6,7 @@
 //!
 //! - **Specs survive a read-modify-write cycle.** Every field is an `Option`, so an absent field
 //!   stays distinct from `0`, `false`, `[]` and `{}`. The field `extra` keeps everything else.
+//! - **The keys of a request match in any case.** The server reads bodies with [`from_any_case`].
 //! - **Responses tolerate missing fields**, which get their default value.
 //! - **Enums preserve unknown strings** in their `Other` variant.
 //! - **Programs match on [`ErrorCode`] and [`WarningCode`]**, never on the text of a message.
@@ -35,12 +36,14 @@ pub mod task;
 pub mod token;
 pub mod volume;
 
+mod any_case;
 mod serde_support;
 #[cfg(test)]
 mod tests;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+pub use any_case::from_any_case;
 pub use cert::*;
 pub use cluster_network::*;
 pub use common::*;

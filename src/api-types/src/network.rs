@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::serde_support::{lossless_struct, null_as_default, string_enum};
+use crate::serde_support::{empty_as_null, lossless_struct, null_as_default, string_enum};
 use crate::{StringMap, Version, Warning};
 
 /// A network of the cluster or of the node's engine.
@@ -46,7 +46,7 @@ pub struct Network {
     #[serde(deserialize_with = "null_as_default")]
     pub options: StringMap,
     /// The labels of the network.
-    #[serde(deserialize_with = "null_as_default")]
+    #[serde(deserialize_with = "null_as_default", serialize_with = "empty_as_null")]
     pub labels: StringMap,
     /// The nodes that run tasks on a cluster network. Present only if `containers` is.
     #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
@@ -196,7 +196,7 @@ lossless_struct! {
         pub internal: Option<bool> = "Internal",
         /// Whether standalone containers may attach.
         pub attachable: Option<bool> = "Attachable",
-        /// Whether to create an ingress network. Not supported: that network is built in.
+        /// Whether to create the ingress network, after the previous one was removed.
         pub ingress: Option<bool> = "Ingress",
         /// Whether the network only holds settings. Not supported.
         pub config_only: Option<bool> = "ConfigOnly",
@@ -220,6 +220,14 @@ pub struct NetworkCreateResponse {
     /// The same warnings with their codes.
     #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub peer_warnings: Vec<Warning>,
+}
+
+/// The response of `POST /networks/prune`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NetworkPruneResponse {
+    /// The names of the removed networks.
+    pub networks_deleted: Option<Vec<String>>,
 }
 
 /// A reference to a network that only holds settings.
@@ -259,6 +267,8 @@ lossless_struct! {
         pub ip_range: Option<String> = "IPRange",
         /// The address of the gateway.
         pub gateway: Option<String> = "Gateway",
+        /// The addresses that are never allocated, by name.
+        pub auxiliary_addresses: Option<StringMap> = "AuxiliaryAddresses",
     }
 }
 
@@ -271,7 +281,7 @@ impl IpamConfig {
     /// Sets the addresses that are never allocated, by name. An empty map changes nothing.
     pub fn set_auxiliary_addresses(&mut self, addresses: StringMap) {
         if !addresses.is_empty() {
-            self.extra.insert("AuxiliaryAddresses".to_owned(), addresses.into_iter().collect());
+            self.auxiliary_addresses = Some(addresses);
         }
     }
 }

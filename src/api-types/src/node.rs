@@ -59,7 +59,7 @@ impl Node {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeSpec {
-    /// The name. peer accepts only the hostname or `""`.
+    /// An optional name. It does not replace the hostname.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The node labels.
@@ -122,7 +122,7 @@ pub struct NodeDescription {
 pub struct EngineDescription {
     /// The version of the engine.
     pub engine_version: String,
-    /// The engine labels. peer always sets them.
+    /// The engine labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub labels: Option<StringMap>,
     /// The installed plugins. peer always sets an empty list.

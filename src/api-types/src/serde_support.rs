@@ -1,8 +1,11 @@
 //! Macros and helpers that implement the JSON conventions of this crate.
 
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serializer};
 use serde_json::{Map, Value};
+
+use crate::StringMap;
+use crate::any_case::{find_key, from_any_case};
 
 /// Defines an enum that is a string in JSON. Unknown strings are preserved in `Other`.
 macro_rules! string_enum {
@@ -90,6 +93,17 @@ macro_rules! lossless_struct {
             pub extra: serde_json::Map<String, serde_json::Value>,
         }
 
+        impl $name {
+            /// Removes the unknown keys from `extra`, which then has only explicit `null`s.
+            ///
+            /// # Errors
+            ///
+            /// Returns the key of a field whose value has the wrong type.
+            pub fn drop_unknown_keys(&mut self) -> Result<(), &'static str> {
+                $crate::serde_support::drop_unknown_keys(&mut self.extra, &[$($key),*])
+            }
+        }
+
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 use serde::ser::SerializeMap;
@@ -129,12 +143,33 @@ where
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Removes and returns the value of `key`, unless it is `null` or is not a `T`.
+/// Removes and returns the value of `key`, which matches in any case. A value that is `null` or is
+/// not a `T` stays in `object`, under `key`.
 pub(crate) fn take_field<T: DeserializeOwned>(object: &mut Map<String, Value>, key: &str) -> Option<T> {
-    let value = object.get(key).filter(|value| !value.is_null())?;
-    let field = T::deserialize(value).or_else(|_| T::deserialize(&with_empty_strings(value))).ok()?;
-    object.remove(key);
-    Some(field)
+    let spelling = find_key(object, key)?.0.clone();
+    let value = object.remove(&spelling)?;
+    let parse = |value| from_any_case(value).or_else(|_| from_any_case(&with_empty_strings(value))).ok();
+    let field = Some(&value).filter(|value| !value.is_null()).and_then(parse);
+    if field.is_none() {
+        object.insert(key.to_owned(), value);
+    }
+    field
+}
+
+/// Keeps only the `known` keys of `extra`. Returns the first of them whose value is not `null`.
+pub(crate) fn drop_unknown_keys(extra: &mut Map<String, Value>, known: &[&'static str]) -> Result<(), &'static str> {
+    extra.retain(|key, _| known.contains(&key.as_str()));
+    known.iter().find(|key| extra.get(**key).is_some_and(|value| !value.is_null())).map_or(Ok(()), |key| Err(key))
+}
+
+/// Returns whether a field has its zero value, which Go's `omitempty` leaves out.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Serializes an empty map as `null`, as Docker does for the labels of a cluster network.
+pub(crate) fn empty_as_null<S: Serializer>(map: &StringMap, serializer: S) -> Result<S::Ok, S::Error> {
+    if map.is_empty() { serializer.serialize_none() } else { serializer.collect_map(map) }
 }
 
 /// Replaces the `null` entries of a list or map with `""`, which is how the server reads them.

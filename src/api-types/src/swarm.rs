@@ -1,13 +1,12 @@
 //! The cluster in Docker's terms: `/swarm`.
 //!
-//! Most Swarm settings have no equivalent in peer. The server returns fixed values for them,
-//! because the docker CLI prints them unconditionally.
+//! Most Swarm settings have no equivalent in peer. The server stores and returns them.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::serde_support::{lossless_struct, null_as_default};
-use crate::{Availability, StringMap, TlsInfo, Version};
+use crate::serde_support::{is_default, null_as_default};
+use crate::{Availability, Driver, StringMap, TlsInfo, Version};
 
 /// The response of `GET /swarm`, and `Swarm.Cluster` in `GET /info`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -33,7 +32,7 @@ pub struct Swarm {
     pub default_addr_pool: Option<Vec<String>>,
     /// The prefix length of overlay subnets.
     pub subnet_size: u32,
-    /// The UDP port of this node's tunnel, which is also the agent's port.
+    /// The port from `swarm init`, or else the UDP port of this node's agent and tunnel.
     pub data_path_port: u32,
     /// The join tokens. `GET /info` omits them.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,88 +52,102 @@ pub struct JoinTokens {
     pub manager: String,
 }
 
-lossless_struct! {
-    /// The cluster settings, and the body of `POST /swarm/update`.
-    pub struct SwarmSpec {
-        /// The CA settings.
-        pub ca_config: Option<CaConfig> = "CAConfig",
-        /// Swarm's dispatcher settings.
-        pub dispatcher: Option<DispatcherConfig> = "Dispatcher",
-        /// Swarm's settings for encryption at rest.
-        pub encryption_config: Option<EncryptionConfig> = "EncryptionConfig",
-        /// The labels of the cluster.
-        pub labels: Option<StringMap> = "Labels",
-        /// The name of the cluster. Always `default`.
-        pub name: Option<String> = "Name",
-        /// The orchestrator settings.
-        pub orchestration: Option<OrchestrationConfig> = "Orchestration",
-        /// Swarm's Raft settings.
-        pub raft: Option<RaftConfig> = "Raft",
-        /// The defaults for new tasks.
-        pub task_defaults: Option<TaskDefaults> = "TaskDefaults",
-    }
-}
-
-lossless_struct! {
+/// The cluster settings, and the body of `POST /swarm/update`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SwarmSpec {
+    /// The name of the cluster. Always `default`.
+    pub name: String,
+    /// The labels of the cluster.
+    #[serde(deserialize_with = "null_as_default")]
+    pub labels: StringMap,
     /// The orchestrator settings.
-    pub struct OrchestrationConfig {
-        /// How many tasks are kept for each slot, including the current one.
-        pub task_history_retention_limit: Option<i64> = "TaskHistoryRetentionLimit",
-    }
-}
-
-lossless_struct! {
-    /// Swarm's Raft settings. In peer, all are 0.
-    pub struct RaftConfig {
-        /// The election timeout, in ticks.
-        pub election_tick: Option<u64> = "ElectionTick",
-        /// The heartbeat interval, in ticks.
-        pub heartbeat_tick: Option<u64> = "HeartbeatTick",
-        /// The number of old snapshots to keep.
-        pub keep_old_snapshots: Option<u64> = "KeepOldSnapshots",
-        /// The number of log entries to keep after a snapshot.
-        pub log_entries_for_slow_followers: Option<u64> = "LogEntriesForSlowFollowers",
-        /// The number of log entries between snapshots.
-        pub snapshot_interval: Option<u64> = "SnapshotInterval",
-    }
-}
-
-lossless_struct! {
+    pub orchestration: OrchestrationConfig,
+    /// Swarm's Raft settings.
+    pub raft: RaftConfig,
     /// Swarm's dispatcher settings.
-    pub struct DispatcherConfig {
-        /// The heartbeat interval of nodes, in nanoseconds. Always 0 in peer.
-        pub heartbeat_period: Option<u64> = "HeartbeatPeriod",
-    }
-}
-
-lossless_struct! {
-    /// The settings of the certificate authority (CA). peer rejects changes to them.
-    pub struct CaConfig {
-        /// The lifetime of node certificates, in nanoseconds.
-        pub node_cert_expiry: Option<u64> = "NodeCertExpiry",
-        /// External CAs that sign node certificates.
-        pub external_cas: Option<Vec<Value>> = "ExternalCAs",
-        /// A replacement CA certificate, in PEM format.
-        pub signing_ca_cert: Option<String> = "SigningCACert",
-        /// The key of the replacement CA certificate, in PEM format.
-        pub signing_ca_key: Option<String> = "SigningCAKey",
-        /// A counter. Increasing it requests a new CA.
-        pub force_rotate: Option<u64> = "ForceRotate",
-    }
-}
-
-lossless_struct! {
-    /// The defaults for new tasks. peer has none.
-    pub struct TaskDefaults {
-    }
-}
-
-lossless_struct! {
+    pub dispatcher: DispatcherConfig,
+    /// The CA settings.
+    #[serde(rename = "CAConfig")]
+    pub ca_config: CaConfig,
+    /// The defaults for new tasks.
+    pub task_defaults: TaskDefaults,
     /// Swarm's settings for encryption at rest.
-    pub struct EncryptionConfig {
-        /// Whether a restarted manager needs an unlock key. Always `false` in peer.
-        pub auto_lock_managers: Option<bool> = "AutoLockManagers",
-    }
+    pub encryption_config: EncryptionConfig,
+}
+
+/// The orchestrator settings.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct OrchestrationConfig {
+    /// How many tasks are kept for each slot, including the current one. Negative means all.
+    #[serde(skip_serializing_if = "is_default")]
+    pub task_history_retention_limit: Option<i64>,
+}
+
+/// Swarm's Raft settings. They have no effect in peer.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RaftConfig {
+    /// The number of log entries between snapshots.
+    #[serde(skip_serializing_if = "is_default")]
+    pub snapshot_interval: u64,
+    /// The number of old snapshots to keep.
+    pub keep_old_snapshots: u64,
+    /// The number of log entries to keep after a snapshot.
+    #[serde(skip_serializing_if = "is_default")]
+    pub log_entries_for_slow_followers: u64,
+    /// The election timeout, in ticks.
+    pub election_tick: u64,
+    /// The heartbeat interval, in ticks.
+    pub heartbeat_tick: u64,
+}
+
+/// Swarm's dispatcher settings. They have no effect in peer.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DispatcherConfig {
+    /// The heartbeat interval of nodes, in nanoseconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub heartbeat_period: u64,
+}
+
+/// The settings of the certificate authority (CA).
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CaConfig {
+    /// The lifetime of node certificates, in nanoseconds. It has no effect in peer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub node_cert_expiry: u64,
+    /// External CAs that sign node certificates. Not supported.
+    #[serde(rename = "ExternalCAs", skip_serializing_if = "is_default")]
+    pub external_cas: Vec<Value>,
+    /// A replacement CA certificate, in PEM format. Not supported.
+    #[serde(rename = "SigningCACert", skip_serializing_if = "is_default")]
+    pub signing_ca_cert: String,
+    /// The key of the replacement CA certificate, in PEM format. Not supported.
+    #[serde(rename = "SigningCAKey", skip_serializing_if = "is_default")]
+    pub signing_ca_key: String,
+    /// A counter. Changing it requests a new CA, which is not supported.
+    #[serde(skip_serializing_if = "is_default")]
+    pub force_rotate: u64,
+}
+
+/// The defaults for new tasks.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TaskDefaults {
+    /// The default log driver. It has no effect, as in Docker Engine.
+    #[serde(skip_serializing_if = "is_default")]
+    pub log_driver: Option<Driver>,
+}
+
+/// Swarm's settings for encryption at rest.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EncryptionConfig {
+    /// Whether a restarted manager needs an unlock key. Always `false` in peer.
+    pub auto_lock_managers: bool,
 }
 
 /// The body of `POST /swarm/init`. The response is the node ID as a JSON string.
@@ -147,10 +160,10 @@ pub struct InitRequest {
     /// The address that other nodes connect to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise_addr: Option<String>,
-    /// The address for overlay traffic. Not supported.
+    /// The address for overlay traffic. It has no effect in peer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_path_addr: Option<String>,
-    /// The VXLAN port. Not supported.
+    /// The VXLAN port. It has no effect in peer.
     pub data_path_port: u32,
     /// The address pools of overlay networks.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -179,7 +192,7 @@ pub struct JoinRequest {
     /// The address that other nodes connect to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise_addr: Option<String>,
-    /// The address for overlay traffic. Not supported.
+    /// The address for overlay traffic. It has no effect in peer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_path_addr: Option<String>,
     /// The addresses of cluster members, as `HOST` or `HOST:PORT`.

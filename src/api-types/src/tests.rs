@@ -75,7 +75,7 @@ fn recorded_nodes_round_trip() {
 fn spec_with_nulls_zeros_and_unexpected_values_round_trips() {
     round_trip::<ServiceSpec>(
         r#"{"Labels": null, "Future": [1], "Mode": {"Global": {}, "Replicated": null},
-            "TaskTemplate": {"ContainerSpec": {"Args": [], "TTY": false, "HealthCheck": {},
+            "TaskTemplate": {"ContainerSpec": {"Args": [], "TTY": false, "Healthcheck": {},
                 "Mounts": [{"Type": "BIND", "Consistency": 5}]}},
             "UpdateConfig": {"Delay": 0, "MaxFailureRatio": 0.0, "Order": ""}}"#,
     );
@@ -132,4 +132,22 @@ fn field_error_carries_path_and_reason() {
 #[test]
 fn task_state_rank_follows_lifecycle() {
     assert_eq!(["bogus", "new", "running", "complete"].map(|name| TaskState::from(name).rank()), [0, 1, 9, 10]);
+}
+
+#[test]
+fn keys_match_in_any_case_except_in_maps() {
+    let body = json!({ "listenADDR": "a", "subnetsize": null, "SPEC": {
+        "labels": { "Name": "1", "name": "2" }, "taskdefaults": { "logdriver": { "NAME": "syslog" } } } });
+    let request: InitRequest = from_any_case(&body).unwrap();
+    assert_eq!(request.listen_addr.as_deref(), Some("a"));
+    let spec = json!(request.spec);
+    assert_eq!(spec["Labels"], body["SPEC"]["labels"]);
+    assert_eq!(spec["TaskDefaults"], json!({ "LogDriver": { "Name": "syslog" } }));
+    assert!(from_any_case::<InitRequest>(&json!({ "spec": [] })).is_err());
+}
+
+#[test]
+fn spec_reports_wrong_type_under_dockers_key() {
+    let mut spec: ObjectSpec = from_any_case(&json!({ "labels": [], "Unknown": 1 })).unwrap();
+    assert_eq!(spec.drop_unknown_keys(), Err("Labels"));
 }

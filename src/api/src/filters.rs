@@ -27,15 +27,23 @@ impl Filters {
         query.text("filters").map_or_else(|| Ok(Self::default()), |text| Self::parse(text, accepted))
     }
 
+    /// Parses the `filters` parameter and accepts every key.
+    pub fn with_any_keys(query: &Query) -> Result<Self, ApiError> {
+        query.text("filters").map_or_else(|| Ok(Self::default()), Self::parse_json)
+    }
+
     fn parse(text: &str, accepted: &[&str]) -> Result<Self, ApiError> {
+        let filters = Self::parse_json(text)?;
+        let Some(unknown) = filters.0.keys().find(|key| !accepted.contains(&key.as_str())) else { return Ok(filters) };
+        // Keys that start with `_` are internal to Docker, so the error does not list them.
+        let known: Vec<&str> = accepted.iter().copied().filter(|key| !key.starts_with('_')).collect();
+        let message = format!("invalid filter '{unknown}' (supported filters: {})", known.join(", "));
+        Err(ApiError::invalid(message).with_code(ErrorCode::InvalidFilter))
+    }
+
+    fn parse_json(text: &str) -> Result<Self, ApiError> {
         let keys: BTreeMap<String, Values> =
             serde_json::from_str(text).map_err(|error| ApiError::invalid(format!("invalid filters: {error}")))?;
-        if let Some(unknown) = keys.keys().find(|key| !accepted.contains(&key.as_str())) {
-            // Keys that start with `_` are internal to Docker, so the error does not list them.
-            let known: Vec<&str> = accepted.iter().copied().filter(|key| !key.starts_with('_')).collect();
-            let message = format!("invalid filter '{unknown}' (supported filters: {})", known.join(", "));
-            return Err(ApiError::invalid(message).with_code(ErrorCode::InvalidFilter));
-        }
         let values = |values| match values {
             Values::Map(map) => map.into_keys().collect(),
             Values::List(list) => list.into_iter().collect(),
@@ -48,7 +56,8 @@ impl Filters {
         self.0.get(key).filter(|values| !values.is_empty())
     }
 
-    fn any(&self, key: &str, matches: impl Fn(&str) -> bool) -> bool {
+    /// Returns whether a value of `key` satisfies `matches`.
+    pub fn any(&self, key: &str, matches: impl Fn(&str) -> bool) -> bool {
         self.values(key).is_none_or(|values| values.iter().any(|value| matches(value)))
     }
 

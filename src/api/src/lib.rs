@@ -56,7 +56,7 @@ use peer_identity::metrics_token::MetricsKey;
 use peer_identity::secret_cipher::SecretCipher;
 use peer_mesh::DataPlane;
 pub use response::{ApiError, ApiResult, ok};
-pub use standby::{BootstrapParams, StandbyCommand, StandbyRequest};
+pub use standby::{BootstrapParams, SWARM_SUBNET_SIZE, StandbyCommand, StandbyRequest};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +66,9 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 50 };
 /// The oldest supported Docker API version.
 pub(crate) const MIN_API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 24 };
+/// The API version that is advertised while the engine has never responded. It is that of Docker
+/// 20.10, the oldest supported engine, so a client that negotiates it can go on using it.
+const FALLBACK_API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 41 };
 /// How long in-flight responses may continue after the agent starts to shut down.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
@@ -124,6 +127,7 @@ pub async fn bind(
     config: &ApiConfig,
     api: Arc<Api>,
 ) -> anyhow::Result<impl Future<Output = anyhow::Result<()>> + Send + 'static> {
+    EngineProxy::negotiate(api.engine.as_ref()).await;
     let socket = socket::bind(&config.socket).await?;
     Ok(serve(socket, api))
 }
@@ -177,10 +181,9 @@ impl Api {
         }
     }
 
-    /// Returns the API version to advertise. It never exceeds the engine's version, because
-    /// passthrough requests use it too.
+    /// Returns the API version to advertise.
     pub(crate) fn api_version(&self) -> ApiVersion {
-        self.engine.as_ref().and_then(EngineProxy::api_version).map_or(API_VERSION, |engine| engine.min(API_VERSION))
+        EngineProxy::advertised_version(self.engine.as_ref())
     }
 }
 

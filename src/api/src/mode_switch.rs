@@ -43,11 +43,13 @@ impl ModeSwitch {
         mpsc::Receiver<StandbyRequest>,
         impl Future<Output = anyhow::Result<()>> + Send + 'static,
     )> {
+        let engine = config.engine.map(|path| EngineProxy::new(path, stop.clone()));
+        EngineProxy::negotiate(engine.as_ref()).await;
         let socket = socket::bind(&config.socket).await?;
         let (requests, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let switch = Arc::new(Self {
             member: watch::Sender::new(None),
-            engine: config.engine.map(|path| EngineProxy::new(path, stop.clone())),
+            engine,
             hostname,
             agent_version: config.agent_version,
             requests,
@@ -59,7 +61,15 @@ impl ModeSwitch {
 
     /// Switches to member mode: `api` handles all later requests.
     pub fn set_member(&self, api: Arc<Api>) {
+        if let Some((member, own)) = api.engine.as_ref().zip(self.engine.as_ref()) {
+            member.inherit_version(own);
+        }
         self.member.send_replace(Some(api));
+    }
+
+    /// Returns the member API, or `None` while the node is on standby.
+    pub(super) fn member(&self) -> Option<Arc<Api>> {
+        self.member.borrow().clone()
     }
 
     /// Switches to standby mode.
@@ -69,8 +79,7 @@ impl ModeSwitch {
 }
 
 async fn handle_request(State(switch): State<Arc<ModeSwitch>>, request: Request) -> Response {
-    let member = switch.member.borrow().clone();
-    let Some(member) = member else { return standby::handle_request(&switch, request).await };
+    let Some(member) = switch.member() else { return standby::handle_request(&switch, request).await };
     let is_leave = request.method() == "POST" && request::segments(request.uri()) == ["swarm", "leave"];
     let response = router::handle_request(State(member), request).await;
     if is_leave && response.status().is_success() {

@@ -3,8 +3,8 @@
 //! Requests and responses are streamed unmodified, including upgraded connections (attach, exec,
 //! build). Each request uses a new connection, as the docker CLI does.
 
-use super::ApiVersion;
 use super::response::{ApiError, ApiResult};
+use super::{API_VERSION, ApiVersion, FALLBACK_API_VERSION};
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
@@ -74,8 +74,25 @@ impl EngineProxy {
         Self { socket, stop, api_version: Mutex::new(None) }
     }
 
-    /// Returns the engine's highest API version, or `None` before its first response.
-    pub fn api_version(&self) -> Option<ApiVersion> {
+    /// Returns the API version that a node with this engine advertises. It never exceeds the
+    /// engine's version, because passthrough requests use it too.
+    pub fn advertised_version(engine: Option<&Self>) -> ApiVersion {
+        engine.map_or(API_VERSION, |engine| engine.api_version().unwrap_or(FALLBACK_API_VERSION).min(API_VERSION))
+    }
+
+    /// Reads the engine's API version, so that the agent's first response already advertises it.
+    pub async fn negotiate(engine: Option<&Self>) {
+        let Some(engine) = engine else { return };
+        // If this fails, the first later response of the engine sets the version.
+        let _ = engine.fetch_body(empty_request(Method::HEAD, "/_ping"), REQUEST_TIMEOUT).await;
+    }
+
+    /// Takes over the API version that `other` has read from the same engine.
+    pub fn inherit_version(&self, other: &Self) {
+        *self.api_version.lock().unwrap_or_else(PoisonError::into_inner) = other.api_version();
+    }
+
+    fn api_version(&self) -> Option<ApiVersion> {
         *self.api_version.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

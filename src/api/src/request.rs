@@ -5,6 +5,7 @@ use super::response::ApiError;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use peer_api_types::from_any_case;
 use peer_model::limits::MAX_API_BODY_BYTES;
 use peer_model::record::Hlc;
 use percent_encoding::percent_decode_str;
@@ -41,7 +42,7 @@ impl ParsedRequest {
 
     /// Returns the body after checking that it is a JSON object.
     pub fn json_object(&self) -> Result<String, ApiError> {
-        json::<BTreeMap<String, IgnoredAny>>(&self.body)?;
+        parse::<BTreeMap<String, IgnoredAny>>(&self.body)?;
         Ok(self.body.clone())
     }
 
@@ -141,8 +142,18 @@ async fn read_body(body: Body) -> Result<String, ApiError> {
         .map_err(|error| ApiError::invalid(format!("the request body is not valid UTF-8: {error}")))
 }
 
-/// Parses JSON. The error includes the line and column.
+/// Parses a request body. As in Docker, its keys match in any case.
 pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, ApiError> {
+    from_any_case(&parse(text)?).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
+}
+
+/// Returns the error for the key that `drop_unknown_keys` reports.
+pub fn wrong_type(key: &str) -> ApiError {
+    ApiError::invalid_field(key, "the value has the wrong JSON type")
+}
+
+/// Parses JSON. The error includes the line and column.
+fn parse<T: DeserializeOwned>(text: &str) -> Result<T, ApiError> {
     if text.trim().is_empty() {
         return Err(ApiError::invalid("invalid JSON: the request has no body"));
     }

@@ -13,6 +13,9 @@ use peer_model::network::NetworkSpecError;
 use peer_model::node::ParseAvailabilityError;
 use serde::Serialize;
 
+/// The start of Swarm's error for an object that is in the wrong state for the request.
+pub const FAILED_PRECONDITION: &str = "rpc error: code = FailedPrecondition desc = ";
+
 /// The result of a handler.
 pub type ApiResult = Result<Response, ApiError>;
 
@@ -39,6 +42,15 @@ impl ApiError {
     /// Replaces the general code with a more specific one.
     pub fn with_code(mut self, code: ErrorCode) -> Self {
         self.body.code = Some(code);
+        self
+    }
+
+    /// Puts the text of Swarm's error before the message, for the clients that match on it.
+    pub fn after_swarm_text(mut self, text: &str) -> Self {
+        let detail = self.body.plain_message().to_owned();
+        let separator = if text.ends_with('.') { " " } else { ": " };
+        self.body.message = format!("{text}{separator}{detail}");
+        self.body.detail = Some(detail);
         self
     }
 
@@ -107,6 +119,9 @@ impl From<RequestError> for ApiError {
 fn docker_prefix(error: &RequestError) -> &'static str {
     match error {
         RequestError::OutOfSequence => "rpc error: code = Unknown desc = ",
+        RequestError::ObjectInUse { .. } => "rpc error: code = InvalidArgument desc = ",
+        RequestError::IngressExists { .. } => "rpc error: code = AlreadyExists desc = ",
+        RequestError::IngressInUse { .. } | RequestError::NoIngress => FAILED_PRECONDITION,
         RequestError::AlreadyExists(resource) => match resource.kind {
             ResourceKind::Service => "name conflicts with an existing object: ",
             ResourceKind::Network => "",

@@ -81,16 +81,16 @@ async fn handle_agent_path(api: &Arc<Api>, segments: &[&str], request: Request) 
     // Read the whole body even if it is unused. Responding while the client is still sending breaks
     // its connection.
     let call = ParsedRequest::read(request).await?;
-    check_version(&call)?;
+    check_version(&call, api.api_version())?;
     route(api, method.as_str(), segments, &call).await
 }
 
 /// Rejects unsupported API versions with Docker's error texts. The engine checks passthrough
-/// requests itself.
-pub(super) fn check_version(call: &ParsedRequest) -> Result<(), ApiError> {
+/// requests itself. Some clients retry with the version in the error, so it is the `advertised` one.
+pub(super) fn check_version(call: &ParsedRequest, advertised: ApiVersion) -> Result<(), ApiError> {
     match call.version {
         Some(version) if version > API_VERSION => Err(ApiError::invalid(format!(
-            "client version {version} is too new. Maximum supported API version is {API_VERSION}"
+            "client version {version} is too new. Maximum supported API version is {advertised}"
         ))),
         Some(version) if version < MIN_API_VERSION => Err(ApiError::invalid(format!(
             "client version {version} is too old. Minimum supported API version is {MIN_API_VERSION}, please upgrade \

@@ -3,19 +3,22 @@
 //! `swarm init` and `swarm join` are sent to the agent as a [`StandbyRequest`]. Requests that are
 //! unrelated to swarms are forwarded to the local engine.
 
-use super::handlers::system;
+use super::handlers::{swarm, system};
 use super::mode_switch::ModeSwitch;
+use super::passthrough::EngineProxy;
 use super::request::{self, ParsedRequest};
 use super::response::{self, ApiError, ApiResult};
-use super::{API_VERSION, ApiVersion, router, swarm_settings};
+use super::{ApiVersion, router, swarm_settings};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use peer_api_types::{
     self as api, ClusterNetworkSettings, EmptyResponse, ErrorCode, InitRequest, JoinRequest, LocalNodeState, SwarmInfo,
+    SwarmSpec,
 };
 use peer_model::ids::NodeId;
+use peer_model::limits::DEFAULT_TASK_HISTORY;
 use peer_model::network::NetworkSettingsChange;
 use peer_model::node::Availability;
 use peer_transport::interface::parse_ip_and_port;
@@ -32,7 +35,7 @@ const ON_STANDBY: &str = "this node is on standby: it is in no cluster; create o
                           token)";
 const SWARM_PORT: u16 = 2377;
 /// The mask length that the docker CLI sends by default.
-const SWARM_SUBNET_SIZE: u32 = 24;
+pub const SWARM_SUBNET_SIZE: u8 = 24;
 const MAX_REMOTES: usize = 16;
 
 /// A request from the standby API to the agent.
@@ -101,28 +104,25 @@ fn empty_stream(stop: CancellationToken) -> Response {
 }
 
 fn api_version(switch: &ModeSwitch) -> ApiVersion {
-    switch.engine.as_ref().and_then(|engine| engine.api_version()).map_or(API_VERSION, |engine| engine.min(API_VERSION))
+    EngineProxy::advertised_version(switch.engine.as_ref())
 }
 
 async fn handle_agent_path(switch: &ModeSwitch, segments: &[&str], request: Request) -> ApiResult {
     let method = request.method().clone();
     let call = ParsedRequest::read(request).await?;
-    router::check_version(&call)?;
+    router::check_version(&call, api_version(switch))?;
     match (method.as_str(), segments) {
         ("GET" | "HEAD", ["_ping"]) => system::ping(switch.engine.as_ref(), "inactive").await,
         ("GET", ["version"]) => {
             system::version(switch.engine.as_ref(), &switch.agent_version, || api_version(switch)).await
         }
         ("GET", ["info"]) => info(switch).await,
-        ("POST", ["swarm", "init"]) => {
-            let node = init_or_join(switch, parse_init(&call)?).await?;
-            response::ok(&node.to_string())
-        }
+        ("POST", ["swarm", "init"]) => init(switch, &call).await,
         ("POST", ["swarm", "join"]) => {
             init_or_join(switch, parse_join(&call)?).await?;
             response::ok(&EmptyResponse {})
         }
-        ("POST", ["swarm", "leave" | "unlock"]) => Err(standby_error(NOT_IN_SWARM)),
+        ("POST", ["swarm", "leave"]) => Err(standby_error(NOT_IN_SWARM)),
         ("POST", ["peer", "stop"]) => {
             send_command(switch, StandbyCommand::Stop)
                 .await?
@@ -140,7 +140,7 @@ fn standby_error(message: &str) -> ApiError {
 
 async fn info(switch: &ModeSwitch) -> ApiResult {
     let swarm = SwarmInfo { local_node_state: LocalNodeState::Inactive, ..SwarmInfo::default() };
-    system::info_response(switch.engine.as_ref(), swarm, || {
+    system::info_response(switch.engine.as_ref(), swarm, &[], || {
         system::agent_only_info(&switch.hostname, &switch.agent_version)
     })
     .await
@@ -159,51 +159,51 @@ async fn send_command(switch: &ModeSwitch, command: StandbyCommand) -> Result<an
         return Err(ApiError::unavailable("this node is about to become part of a swarm: try again in a moment"));
     }
     // The sender is dropped if another init or join succeeded first, or the agent is stopping.
-    receiver.await.map_err(|_| {
-        ApiError::unavailable(
-            "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.",
-        )
-    })
+    receiver.await.map_err(|_| ApiError::unavailable(swarm::ALREADY_MEMBER))
 }
 
-fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
+/// Creates a cluster and then stores its settings, as Docker does. The response has no place for
+/// warnings, so they go to the log, and `GET /info` repeats them.
+async fn init(switch: &ModeSwitch, call: &ParsedRequest) -> ApiResult {
     let body: InitRequest = request::json(&call.body)?;
-    let reject = |field: &str, reason: &str| Err(ApiError::unsupported_field(field, reason));
-    let spec = body.spec.unwrap_or_default();
+    let port = body.data_path_port;
+    let (params, spec) = parse_init(body)?;
+    let node = init_or_join(switch, params).await?;
+    if port != 0 || spec != swarm_settings::defaults(DEFAULT_TASK_HISTORY) {
+        let api = switch.member().ok_or_else(|| standby_error(NOT_IN_SWARM))?;
+        api.backend.request(swarm_settings::write(&spec, port, None, None)).await.map_err(|error| {
+            ApiError::unavailable(format!(
+                "the cluster was created with the default settings: {error}; set yours with `docker swarm update`"
+            ))
+        })?;
+        swarm_settings::warnings(&spec, port).iter().for_each(|warning| tracing::warn!("{}", warning.message));
+    }
+    response::ok(&node.to_string())
+}
+
+fn parse_init(body: InitRequest) -> Result<(BootstrapParams, SwarmSpec), ApiError> {
     if body.force_new_cluster {
-        return reject(
+        return Err(ApiError::unsupported_field(
             "ForceNewCluster",
             "this node is not in a cluster; if a cluster has permanently lost a majority of its voters, run `peer cluster recover` on one of its members",
-        );
+        ));
     }
-    if body.auto_lock_managers
-        || spec.encryption_config.as_ref().is_some_and(|config| config.auto_lock_managers == Some(true))
-    {
-        return reject("AutoLockManagers", "a peer cluster does not support autolock");
-    }
+    let mut spec = body.spec.unwrap_or_default();
+    spec.encryption_config.auto_lock_managers |= body.auto_lock_managers;
+    let spec = swarm_settings::for_init(spec)?;
     let default_addr_pool = body.default_addr_pool.filter(|pools| !pools.is_empty());
-    // Docker's default mask length applies only together with a pool.
-    let is_chosen = |size: &u32| *size != 0 && (*size != SWARM_SUBNET_SIZE || default_addr_pool.is_some());
+    // Without a pool, Docker's default mask length does not override the agent's options.
+    let is_chosen = |size: &u32| *size != 0 && (*size != u32::from(SWARM_SUBNET_SIZE) || default_addr_pool.is_some());
     let subnet_size = Some(body.subnet_size).filter(is_chosen);
     let network =
         NetworkSettingsChange::parse(&ClusterNetworkSettings { default_addr_pool, subnet_size, ..Default::default() })?;
-    check_data_path(body.data_path_addr.as_deref(), body.data_path_port)?;
-    if swarm_settings::task_history_limit(&spec).is_some_and(|limit| !limit.is_null()) {
-        return Err(ApiError::unsupported(
-            "--task-history-limit: set it with `docker swarm update` after the cluster is created",
-        ));
-    }
-    if let Some(flag) = swarm_settings::first_set(&spec) {
-        return Err(ApiError::unsupported(format!(
-            "{flag}: not supported in a peer cluster; certificates renew automatically"
-        )));
-    }
+    warn_about_data_path(body.data_path_addr.as_deref());
     let params = parse_params(
         body.listen_addr.as_deref(),
         body.advertise_addr.as_deref(),
         body.availability.as_ref().map(api::Availability::as_str),
     )?;
-    Ok(BootstrapParams { network, ..params })
+    Ok((BootstrapParams { network, ..params }, spec))
 }
 
 fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
@@ -232,7 +232,7 @@ fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     if token.trim().is_empty() {
         return Err(ApiError::invalid("invalid join token: it is empty"));
     }
-    check_data_path(body.data_path_addr.as_deref(), 0)?;
+    warn_about_data_path(body.data_path_addr.as_deref());
     let params = parse_params(
         body.listen_addr.as_deref(),
         body.advertise_addr.as_deref(),
@@ -241,14 +241,10 @@ fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     Ok(BootstrapParams { join: Some((remotes, token.trim().to_owned())), ..params })
 }
 
-fn check_data_path(addr: Option<&str>, port: u32) -> Result<(), ApiError> {
-    if addr.is_none_or(str::is_empty) && port == 0 {
-        return Ok(());
+fn warn_about_data_path(addr: Option<&str>) {
+    if addr.is_some_and(|addr| !addr.is_empty()) {
+        tracing::warn!("--data-path-addr has no effect: all traffic between nodes uses --advertise-addr");
     }
-    Err(ApiError::unsupported_field(
-        "DataPathAddr",
-        "a separate data path is not supported: all traffic between nodes uses --advertise-addr",
-    ))
 }
 
 fn parse_params(

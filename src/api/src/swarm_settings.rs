@@ -1,64 +1,151 @@
-//! The `SwarmSpec` settings that peer does not support.
+//! The settings of Docker's `/swarm`.
 //!
-//! They are compared as JSON, so that a value of the wrong type is rejected too.
+//! Only the task history limit has an effect. The other settings are stored and returned, so that
+//! tools which manage them see no change on their next run. Settings that promise a protection that
+//! peer does not give are refused.
 
-use peer_api_types::SwarmSpec;
-use serde_json::{Value, json};
+use crate::response::ApiError;
+use peer_api_types::{
+    CaConfig, DispatcherConfig, OrchestrationConfig, RaftConfig, SwarmSpec, Warning, WarningCode, omit_empty,
+};
+use peer_core::io::Request as CoreRequest;
+use peer_core::view::ClusterView;
+use peer_model::limits::{DEFAULT_TASK_HISTORY, MAX_TASK_HISTORY};
+use peer_model::record::{Hlc, SwarmSettings};
 
-/// Pairs of JSON pointer and docker CLI flag.
-const UNSUPPORTED: [(&str, &str); 6] = [
-    ("/Raft/SnapshotInterval", "--snapshot-interval"),
-    ("/Raft/KeepOldSnapshots", "--max-snapshots"),
-    ("/Dispatcher/HeartbeatPeriod", "--dispatcher-heartbeat"),
-    ("/CAConfig/NodeCertExpiry", "--cert-expiry"),
-    ("/CAConfig/ExternalCAs", "--external-ca"),
-    ("/EncryptionConfig/AutoLockManagers", "--autolock"),
-];
+const NAME: &str = "default";
+const SECOND_NS: u64 = 1_000_000_000;
 
-/// Returns the flag of the first unsupported setting that has a non-zero value.
-pub fn first_set(spec: &SwarmSpec) -> Option<&'static str> {
-    first_matching(spec, |_, value| match value {
-        Value::Null => false,
-        Value::Bool(flag) => *flag,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::Array(list) => !list.is_empty(),
-        Value::String(text) => !text.is_empty(),
-        Value::Object(_) => true,
-    })
+/// Returns Swarm's defaults. `task_history` excludes the current task, which Docker's limit
+/// includes.
+pub fn defaults(task_history: usize) -> SwarmSpec {
+    SwarmSpec {
+        name: NAME.to_owned(),
+        orchestration: OrchestrationConfig { task_history_retention_limit: i64::try_from(task_history + 1).ok() },
+        raft: RaftConfig {
+            snapshot_interval: 10_000,
+            keep_old_snapshots: 0,
+            log_entries_for_slow_followers: 500,
+            election_tick: 10,
+            heartbeat_tick: 1,
+        },
+        dispatcher: DispatcherConfig { heartbeat_period: 5 * SECOND_NS },
+        ca_config: CaConfig { node_cert_expiry: 90 * 24 * 3600 * SECOND_NS, ..CaConfig::default() },
+        ..SwarmSpec::default()
+    }
 }
 
-/// Returns the flag of the first unsupported setting that `requested` would change.
-pub fn first_changed(requested: &SwarmSpec, current: &SwarmSpec) -> Option<&'static str> {
-    let current = json!(current);
-    first_matching(requested, |pointer, value| current.pointer(pointer) != Some(value))
+/// Returns the cluster's spec.
+pub fn current(cluster: &ClusterView) -> SwarmSpec {
+    let stored = cluster.swarm_settings.as_ref().and_then(|settings| serde_json::from_str(&settings.spec_json).ok());
+    stored.unwrap_or_else(|| defaults(cluster.task_history))
 }
 
-fn first_matching(spec: &SwarmSpec, matches: impl Fn(&str, &Value) -> bool) -> Option<&'static str> {
-    let spec = json!(spec);
-    let is_match = |pointer: &str| spec.pointer(pointer).is_some_and(|value| matches(pointer, value));
-    UNSUPPORTED.into_iter().find(|(pointer, _)| is_match(pointer)).map(|(_, flag)| flag)
+/// Returns the `DataPathPort` of `swarm init`, or 0.
+pub fn data_path_port(cluster: &ClusterView) -> u32 {
+    cluster.swarm_settings.as_ref().map_or(0, |settings| settings.data_path_port)
 }
 
-/// Returns the task history limit as the client sent it, which may be of any type.
-pub fn task_history_limit(spec: &SwarmSpec) -> Option<Value> {
-    let config = spec.orchestration.as_ref()?;
-    config
-        .task_history_retention_limit
-        .map(Value::from)
-        .or_else(|| config.extra.get("TaskHistoryRetentionLimit").cloned())
+/// The settings that [`for_init`] and [`warnings`] treat alike, with their JSON paths.
+fn tuning(spec: &mut SwarmSpec) -> [(&'static str, &mut u64); 7] {
+    [
+        ("Raft.SnapshotInterval", &mut spec.raft.snapshot_interval),
+        ("Raft.KeepOldSnapshots", &mut spec.raft.keep_old_snapshots),
+        ("Raft.LogEntriesForSlowFollowers", &mut spec.raft.log_entries_for_slow_followers),
+        ("Raft.ElectionTick", &mut spec.raft.election_tick),
+        ("Raft.HeartbeatTick", &mut spec.raft.heartbeat_tick),
+        ("Dispatcher.HeartbeatPeriod", &mut spec.dispatcher.heartbeat_period),
+        ("CAConfig.NodeCertExpiry", &mut spec.ca_config.node_cert_expiry),
+    ]
+}
+
+/// Validates the spec of a new cluster. Absent settings get their defaults.
+pub fn for_init(mut spec: SwarmSpec) -> Result<SwarmSpec, ApiError> {
+    let mut defaults = defaults(DEFAULT_TASK_HISTORY);
+    for ((_, value), (_, default)) in tuning(&mut spec).into_iter().zip(tuning(&mut defaults)) {
+        *value = omit_empty(*value).unwrap_or(*default);
+    }
+    let limit = &mut spec.orchestration.task_history_retention_limit;
+    *limit = limit.or(defaults.orchestration.task_history_retention_limit);
+    // A new cluster has a new CA, so any value of the counter is true.
+    let rotations = spec.ca_config.force_rotate;
+    for_update(spec, rotations)
+}
+
+/// Validates the spec of an update. As in Swarm, absent settings become zero. `rotations` is the
+/// current value of `ForceRotate`.
+pub fn for_update(mut spec: SwarmSpec, rotations: u64) -> Result<SwarmSpec, ApiError> {
+    let ca = &spec.ca_config;
+    if !["", NAME].contains(&spec.name.as_str()) {
+        return Err(ApiError::invalid(format!("swarm spec must be named {NAME:?}")));
+    }
+    if spec.encryption_config.auto_lock_managers {
+        return Err(ApiError::unsupported_field("AutoLockManagers", "a peer cluster does not support autolock"));
+    }
+    if !ca.external_cas.is_empty() {
+        let reason = "a peer cluster does not support external CAs, and nothing was changed";
+        return Err(ApiError::unsupported_field("CAConfig.ExternalCAs", reason));
+    }
+    if ![0, rotations].contains(&ca.force_rotate) || !ca.signing_ca_cert.is_empty() || !ca.signing_ca_key.is_empty() {
+        return Err(ApiError::unsupported(
+            "the CA cannot be rotated, and nothing was changed: all node certificates, all join tokens and the \
+                 encryption key for secrets depend on it, and staged rotation is not implemented. To revoke access, use \
+                 `docker swarm join-token --rotate worker` for the join token, `peer node rm --force NODE` for a node, \
+                 or `peer cert revoke NAME` for a client. If the CA key itself has leaked, create a new cluster",
+        ));
+    }
+    NAME.clone_into(&mut spec.name);
+    spec.orchestration.task_history_retention_limit.get_or_insert(0);
+    Ok(spec)
+}
+
+/// Returns the request that stores a validated spec.
+pub fn write(spec: &SwarmSpec, data_path_port: u32, version: Option<Hlc>, join_secret: Option<String>) -> CoreRequest {
+    let settings = SwarmSettings { spec_json: serde_json::json!(spec).to_string(), data_path_port };
+    CoreRequest::UpdateSwarm { version, settings, task_history: task_history(spec), join_secret }
+}
+
+/// Returns how many earlier tasks of each slot the spec keeps.
+fn task_history(spec: &SwarmSpec) -> usize {
+    let limit = spec.orchestration.task_history_retention_limit.unwrap_or_default();
+    usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_sub(1))
+}
+
+/// Returns a warning for each setting that differs from its default and does not have Swarm's
+/// effect.
+pub fn warnings(spec: &SwarmSpec, data_path_port: u32) -> Vec<Warning> {
+    let (mut copy, mut defaults) = (spec.clone(), defaults(DEFAULT_TASK_HISTORY));
+    let tuned = tuning(&mut copy).into_iter().zip(tuning(&mut defaults));
+    let tuned = tuned.filter(|((_, value), (_, default))| ![0, **default].contains(value)).map(|((field, _), _)| field);
+    let others = [
+        spec.task_defaults.log_driver.is_some().then_some("TaskDefaults.LogDriver"),
+        (data_path_port != 0).then_some("DataPathPort"),
+    ];
+    let warn = |field| Warning::for_field(WarningCode::NoEffect, field, "stored, but has no effect in a peer cluster");
+    let mut warnings: Vec<Warning> = tuned.chain(others.into_iter().flatten()).map(warn).collect();
+    if task_history(spec) > MAX_TASK_HISTORY {
+        let reason = format!("a peer cluster keeps at most {} tasks per replica", MAX_TASK_HISTORY + 1);
+        warnings.push(Warning::for_field(WarningCode::NoEffect, "Orchestration.TaskHistoryRetentionLimit", &reason));
+    }
+    warnings
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     #[test]
-    fn unsupported_setting_is_reported_by_flag() {
-        let first_set = |spec| first_set(&serde_json::from_value(spec).unwrap());
-        let recorded = json!({ "Labels": null, "Orchestration": {}, "Raft": { "ElectionTick": 0, "HeartbeatTick": 0 },
-            "Dispatcher": {}, "CAConfig": {}, "TaskDefaults": {}, "EncryptionConfig": { "AutoLockManagers": false } });
-        assert_eq!(first_set(recorded), None);
-        assert_eq!(first_set(json!({ "CAConfig": { "NodeCertExpiry": 1 } })), Some("--cert-expiry"));
-        assert_eq!(first_set(json!({ "CAConfig": { "NodeCertExpiry": "1h" } })), Some("--cert-expiry"));
+    fn only_changed_settings_without_effect_get_a_warning() {
+        let fields = |spec, port| -> Vec<String> {
+            let spec = for_init(serde_json::from_value(spec).unwrap()).unwrap();
+            warnings(&spec, port).into_iter().filter_map(|warning| warning.field).collect()
+        };
+        assert!(fields(json!({ "Labels": { "a": "b" }, "Raft": { "ElectionTick": 10 } }), 0).is_empty());
+        let tuned = json!({ "Raft": { "ElectionTick": 3 }, "Orchestration": { "TaskHistoryRetentionLimit": -1 } });
+        assert_eq!(
+            fields(tuned, 4242),
+            ["Raft.ElectionTick", "DataPathPort", "Orchestration.TaskHistoryRetentionLimit"]
+        );
     }
 }

@@ -65,8 +65,8 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
     UnsupportedFlags {
         commands: &["network create"],
         flags: &["--ingress"],
-        reason: "the ingress network is built in and cannot be replaced",
-        alternative: "choose its addresses when you create the cluster: peer start --default-addr-pool CIDR",
+        reason: "every cluster starts with an ingress network, whose subnet comes from the address pools",
+        alternative: "to replace it, run docker network rm ingress, then docker network create -d overlay --ingress",
     },
     UnsupportedFlags {
         commands: &["network create"],

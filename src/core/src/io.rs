@@ -10,7 +10,7 @@ use peer_model::network::{Attachments, NetworkSettings, NetworkSupport};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::{Moves, RebalancePolicy};
-use peer_model::record::{Hlc, RevisionId};
+use peer_model::record::{Hlc, RevisionId, SwarmSettings};
 use peer_model::volume::HoldPurpose;
 use peer_model::wire::message::MemberEntry;
 use peer_network::Change;
@@ -354,7 +354,7 @@ pub enum Request {
         /// The service to remove.
         id: ServiceId,
     },
-    /// Changes a node's availability or labels.
+    /// Changes a node's availability, labels or name.
     UpdateNode {
         /// The node to update.
         id: NodeId,
@@ -364,6 +364,8 @@ pub enum Request {
         availability: Option<Availability>,
         /// The complete new set of labels. `None` keeps the current ones.
         labels: Option<BTreeMap<String, String>>,
+        /// The new name in Docker's spec. `None` keeps the current one.
+        name: Option<String>,
     },
     /// Creates a secret, config, network or API client.
     CreateObject {
@@ -424,11 +426,25 @@ pub enum Request {
         /// The new salt.
         salt: String,
     },
-    /// Sets how many finished tasks each slot keeps.
-    SetTaskHistoryLimit {
-        /// At most [`peer_model::limits::MAX_TASK_HISTORY`].
-        tasks: usize,
+    /// Replaces the settings of Docker's `/swarm` in one write.
+    UpdateSwarm {
+        /// The expected `Version.Index` of the cluster. `None` skips the check.
+        version: Option<Hlc>,
+        /// The settings to store.
+        settings: SwarmSettings,
+        /// How many finished tasks each slot keeps. Values above
+        /// [`peer_model::limits::MAX_TASK_HISTORY`] mean that maximum.
+        task_history: usize,
+        /// A new join secret. `None` keeps the current one.
+        join_secret: Option<String>,
     },
+    /// Creates the ingress network. Fails unless the previous one was removed.
+    CreateIngress {
+        /// Docker's spec as JSON.
+        spec_json: String,
+    },
+    /// Removes the ingress network. Fails while a service publishes a port through it.
+    RemoveIngress,
     /// Replaces the cluster's network settings.
     SetNetworkSettings(NetworkSettings),
     /// Changes the bindings of volumes in one write.

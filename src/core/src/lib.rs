@@ -667,13 +667,13 @@ impl Core {
                 }
             }
             Key::TaskHistoryLimit => leader.schedule_full_plan(),
-            Key::MetricsSalt | Key::RebalancePolicy => {}
+            Key::MetricsSalt | Key::RebalancePolicy | Key::SwarmSettings | Key::NodeName(_) => {}
             Key::Volume(_) => {
                 leader.schedule_full_plan();
                 local.volumes_changed(store, specs, outbox, now);
             }
             Key::Rebalance(service) => leader.schedule_plan([service]),
-            Key::Cluster | Key::NetworkSettings => {
+            Key::Cluster | Key::NetworkSettings | Key::IngressNetwork => {
                 routes.networks_changed();
                 leader.schedule_plan([]);
             }

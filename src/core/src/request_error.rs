@@ -134,10 +134,27 @@ pub enum RequestError {
         /// The node's hostname.
         hostname: String,
     },
-    /// The task history limit is too high. The text uses Docker's limit, which includes the running
-    /// task.
-    #[error("the task history limit cannot exceed {} tasks per replica", limits::MAX_TASK_HISTORY + 1)]
-    TaskHistoryTooLong,
+    /// The cluster already has an ingress network.
+    #[error("ingress network ({id}) is already present: remove it first")]
+    IngressExists {
+        /// The id of that network.
+        id: ObjectId,
+    },
+    /// The ingress network cannot be removed because a service publishes a port through it.
+    #[error(
+        "ingress network cannot be removed because service {id} depends on it: remove the ports of {service} first"
+    )]
+    IngressInUse {
+        /// The name of one of the services.
+        service: String,
+        /// The id of that service.
+        id: ServiceId,
+    },
+    /// A service publishes an ingress port, but the ingress network was removed.
+    #[error(
+        "service needs ingress network, but no ingress network is present: run `docker network create -d overlay --ingress ingress`"
+    )]
+    NoIngress,
     /// Docker does not accept this name for a volume.
     #[error("invalid volume name: expected at most {MAX_VOLUME_NAME_BYTES} letters, digits and _ . -")]
     InvalidVolumeName,
@@ -227,7 +244,7 @@ impl RequestError {
             Self::OutOfSequence => ErrorCode::OutOfSequence,
             Self::ReferenceNotFound { .. } => ErrorCode::ReferenceNotFound,
             Self::PortInUse { .. } => ErrorCode::PortInUse,
-            Self::NoFreePort | Self::VolumeHeld { .. } => ErrorCode::Conflict,
+            Self::NoFreePort | Self::IngressExists { .. } | Self::VolumeHeld { .. } => ErrorCode::Conflict,
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)
@@ -240,7 +257,8 @@ impl RequestError {
             | Self::RecordTooLarge { .. }
             | Self::NodeNotDown { .. }
             | Self::LastNode { .. }
-            | Self::TaskHistoryTooLong
+            | Self::IngressInUse { .. }
+            | Self::NoIngress
             | Self::InvalidVolumeName
             | Self::NothingToRecover => ErrorCode::InvalidArgument,
             Self::QuorumAtRisk { .. }

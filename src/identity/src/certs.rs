@@ -311,6 +311,13 @@ fn seconds(wall: WallTime) -> i64 {
     i64::try_from(wall.0 / 1_000).unwrap_or(i64::MAX)
 }
 
+/// Returns the subject and the public key of a certificate in PEM format, both in DER format.
+pub fn subject_and_public_key(pem: &str) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
+    let cert = pem.parse_x509().ok()?;
+    Some((cert.subject().as_raw().to_vec(), cert.public_key().raw.to_vec()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -33,6 +33,11 @@ pub const NETWORK_MTU: u16 = 1_400;
 /// Valid prefix lengths of a subnet. A /29 has room for four tasks or virtual IPs.
 pub const SUBNET_PREFIX_LENGTHS: RangeInclusive<u8> = 8..=29;
 
+/// Swarm's default address pool, which `docker swarm init` also selects in peer.
+pub const SWARM_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
+/// The part of [`SWARM_POOL`] that is used first. Machines often have addresses in the lower parts.
+pub const PREFERRED_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 192, 0, 0), 10);
+
 /// One address on each of some networks.
 pub type Addresses = BTreeMap<ObjectId, Ipv4Addr>;
 
@@ -75,15 +80,18 @@ pub struct NetworkSettings {
 impl Default for NetworkSettings {
     /// The second pool is for machines that have a route to all of `10.0.0.0/8`.
     fn default() -> Self {
-        let address_pools = vec![
-            Ipv4Net::new_assert(Ipv4Addr::new(10, 192, 0, 0), 10),
-            Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13),
-        ];
+        let address_pools = vec![PREFERRED_POOL, Ipv4Net::new_assert(Ipv4Addr::new(172, 24, 0, 0), 13)];
         Self { address_pools, subnet_prefix_len: 20, encrypted: true, direct_ports: false }
     }
 }
 
 impl NetworkSettings {
+    /// Returns the ranges in which the allocator searches for a free subnet, in order.
+    pub fn search_ranges(&self) -> impl Iterator<Item = Ipv4Net> {
+        let ranges = |pool: &Ipv4Net| (*pool == SWARM_POOL).then_some(PREFERRED_POOL).into_iter().chain([*pool]);
+        self.address_pools.iter().flat_map(ranges)
+    }
+
     /// Checks that each pool is a usable prefix with room for a subnet, and that an encrypted
     /// cluster does not use direct ports.
     ///
@@ -264,9 +272,8 @@ impl NetworkSpec {
             let range = text.parse::<Ipv4Net>().ok().map(|range| range.trunc()).filter(|range| subnet.contains(range));
             self.range = Some(range.ok_or_else(|| format!("invalid IP range {text}: expected a part of {subnet}"))?);
         }
-        let auxiliary = config.extra.get("AuxiliaryAddresses").and_then(serde_json::Value::as_object);
-        for address in auxiliary.into_iter().flat_map(|by_name| by_name.values()) {
-            self.reserved.insert(host("auxiliary address", address.as_str().unwrap_or_default())?);
+        for address in config.auxiliary_addresses.iter().flat_map(|by_name| by_name.values()) {
+            self.reserved.insert(host("auxiliary address", address)?);
         }
         // The gateway and the router need an address each.
         let room = subnet.hosts().count().saturating_sub(3).min(Self::MAX_RESERVED);

@@ -129,6 +129,12 @@ pub enum Key {
     Rebalance(ServiceId),
     /// When the leader rebalances services by itself. Written by operators.
     RebalancePolicy,
+    /// The settings of Docker's `/swarm`. Written by operators.
+    SwarmSettings,
+    /// The name in a node's Docker spec. Written by operators.
+    NodeName(NodeId),
+    /// What has replaced the built-in ingress network. Written by operators.
+    IngressNetwork,
 }
 
 /// The value of a replicated record.
@@ -176,6 +182,12 @@ pub enum Value {
     Rebalance(Rebalance),
     /// Value of [`Key::RebalancePolicy`].
     RebalancePolicy(RebalancePolicy),
+    /// Value of [`Key::SwarmSettings`].
+    SwarmSettings(SwarmSettings),
+    /// Value of [`Key::NodeName`].
+    NodeName(String),
+    /// Value of [`Key::IngressNetwork`]. With `None`, the cluster has no ingress network.
+    IngressNetwork(Option<Object>),
 }
 
 /// One version of one key.
@@ -292,6 +304,8 @@ impl Key {
             (Key::Volume(name), Value::Volume(binding)) => binding.name == *name && is_valid_volume_name(name),
             (Key::Rebalance(id), Value::Rebalance(rebalance)) => rebalance.service == *id,
             (Key::RebalancePolicy, Value::RebalancePolicy(_)) => true,
+            (Key::SwarmSettings, Value::SwarmSettings(_)) | (Key::NodeName(_), Value::NodeName(_)) => true,
+            (Key::IngressNetwork, Value::IngressNetwork(_)) => true,
             _ => false,
         }
     }
@@ -319,4 +333,13 @@ pub struct ClusterSettings {
     pub created: WallTime,
     /// The secret part of the join token.
     pub join_secret: String,
+}
+
+/// The settings that the API stores for Docker's clients. The core does not interpret them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SwarmSettings {
+    /// Docker's `SwarmSpec` as JSON.
+    pub spec_json: String,
+    /// The `DataPathPort` of `swarm init`, or 0.
+    pub data_path_port: u32,
 }

@@ -36,6 +36,16 @@ mod tests;
 pub use client::{ProbeResult, RouterConfig, RouterError, RouterHandle, RouterStats, Unavailable, uninstall};
 #[cfg(target_os = "linux")]
 pub use daemon::run_daemon;
+
+/// Returns whether this machine has one route that covers all of `prefix`, other than the default
+/// route. Always `false` on systems without a cluster network.
+pub fn is_routed(prefix: peer_model::network::Ipv4Net) -> bool {
+    #[cfg(target_os = "linux")]
+    let routes = host::routes().unwrap_or_default();
+    #[cfg(not(target_os = "linux"))]
+    let routes: [peer_model::network::Ipv4Net; 0] = [];
+    routes.iter().any(|route| route.contains(&prefix))
+}
 use peer_network::NetworkTable;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::{fmt, io};

@@ -45,6 +45,7 @@ impl KeyKind {
             Key::Subnet(_) => KeyKind::Subnet,
             Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => KeyKind::Addresses,
             Key::MetricsSalt | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => KeyKind::Remaining,
+            Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => KeyKind::Remaining,
         }
     }
 }

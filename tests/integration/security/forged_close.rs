@@ -111,5 +111,8 @@ async fn forged_initial_close_does_not_remove_node() {
     timeout(TIMEOUT, attack).await.expect("the victim must dial through the relay").unwrap();
 
     victim.wait_until("the victim has connected again", |core| !core.query().cluster().join_secret.is_empty()).await;
-    victim.request(Request::SetTaskHistoryLimit { tasks: 1 }).await.expect("the victim must still be a member");
+    victim
+        .request(Request::RotateMetricsToken { salt: "salt".to_owned() })
+        .await
+        .expect("the victim must still be a member");
 }

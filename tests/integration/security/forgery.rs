@@ -259,7 +259,8 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     attacker.push_and_wait(&node2, Vec::new()).await;
     assert_eq!(node2.query(move |core| core.query().node(id).unwrap().description).await, Some(description.clone()));
     // The forged record must not affect the sequence numbers of the node's own writes.
-    let update = Request::UpdateNode { id, version: None, availability: Some(Availability::Pause), labels: None };
+    let update =
+        Request::UpdateNode { id, version: None, availability: Some(Availability::Pause), labels: None, name: None };
     let warnings = node2.request(update).await.unwrap().warnings;
     assert!(warnings.is_empty(), "{warnings:?}");
     node1
@@ -300,7 +301,8 @@ async fn forged_version_vector_has_no_effect_after_author_restarts() {
         attacker.push_and_wait(&node1, Vec::new()).await;
     }
     let node2 = node2.restart().await;
-    let update = Request::UpdateNode { id, version: None, availability: Some(Availability::Pause), labels: None };
+    let update =
+        Request::UpdateNode { id, version: None, availability: Some(Availability::Pause), labels: None, name: None };
     node2.request(update).await.unwrap();
     node1
         .wait_until("the other node has the write", move |core| {

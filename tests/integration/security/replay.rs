@@ -142,7 +142,8 @@ async fn replayed_message_does_not_undo_later_write() {
             core.query().node(id).unwrap().spec.availability == Availability::Drain
         })
         .await;
-    let update = Request::UpdateNode { id, version: None, availability: Some(Availability::Active), labels: None };
+    let update =
+        Request::UpdateNode { id, version: None, availability: Some(Availability::Active), labels: None, name: None };
     node1.request(update).await.unwrap();
     let records = node1.query(|core| core.query().cluster().records).await;
     for _ in 0..20 {

@@ -3,8 +3,11 @@
 //! `harness` sends the requests and `compare` compares the responses. Each other module has the
 //! requests for one group of endpoints, and removes the objects that it creates.
 
+mod cluster;
 mod compare;
 mod harness;
+mod networks;
+mod objects;
 
 use harness::Pair;
 use serde_json::json;
@@ -12,14 +15,15 @@ use serde_json::json;
 #[test]
 fn api_responses_match_swarm() {
     let Some(mut pair) = Pair::up() else { return };
-    pair.get("/_ping");
-    pair.get("/swarm");
+    cluster::standby(&mut pair);
     pair.init(json!({}));
-    pair.get("/_ping");
-    pair.post("/secrets/create", json!({ "Name": "a", "Data": "YQ==" }));
-    pair.update("/secrets/a", json!({ "Name": "a", "Labels": { "b": "c" } }));
-    pair.get("/secrets");
-    pair.delete("/secrets/a");
-    pair.message("not found").get("/secrets/a");
+    cluster::system(&mut pair);
+    cluster::nodes(&mut pair);
+    objects::secrets_and_configs(&mut pair);
+    objects::events(&mut pair);
+    networks::networks(&mut pair);
+    networks::ingress(&mut pair);
+    cluster::settings(&mut pair);
+    cluster::leave_and_init(&mut pair);
     pair.finish();
 }

@@ -34,23 +34,6 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the engine's past events, and for its remaining events after `until`.
 const ENGINE_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The filter keys that Docker accepts.
-const FILTERS: &[&str] = &[
-    "config",
-    "container",
-    "daemon",
-    "event",
-    "image",
-    "label",
-    "network",
-    "node",
-    "plugin",
-    "scope",
-    "secret",
-    "service",
-    "type",
-    "volume",
-];
 /// Filter keys that only engine events can match.
 const ENGINE_ONLY_FILTERS: &[&str] = &["container", "daemon", "image", "plugin", "volume"];
 /// Event types that only the cluster produces.
@@ -67,8 +50,6 @@ const CLUSTER_ONLY_KINDS: &[ClusterEventKind] = &[
 
 /// Handles `GET /events`.
 pub async fn stream(api: &Arc<Api>, request: Request) -> ApiResult {
-    // Validate the filters here. The engine accepts an unknown filter and then never sends an
-    // event.
     let params = EventParams::parse(&Query::from_uri(request.uri())?)?;
     if let Some(engine) = api.engine.as_ref().filter(|_| !params.includes_cluster()) {
         return engine.forward(request).await;
@@ -203,7 +184,7 @@ impl EventParams {
                 until / 1_000_000_000
             )));
         }
-        let filters = Filters::from_query(query, FILTERS)?;
+        let filters = Filters::with_any_keys(query)?;
         let filters_text = query.text("filters").unwrap_or_default().to_owned();
         let since = query.text("since").map(|_| since);
         Ok(Self { filters, filters_text, since, until: Some(until).filter(|until| *until > 0) })
@@ -241,9 +222,8 @@ impl EventParams {
                 values.iter().any(|value| texts.iter().any(|text| text.starts_with(value.as_str())))
             })
         };
-        let matches_kind = |kind: ClusterEventKind| {
-            matches_prefix(kind.as_str(), if cluster_event.kind == kind { actor_keys } else { ["", ""] })
-        };
+        // As in Docker, these filters match the id or the name of an object of any type.
+        let matches_kind = |kind: ClusterEventKind| matches_prefix(kind.as_str(), actor_keys);
         let labels = cluster_event.attributes.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         self.until.is_none_or(|until| event.time_nano <= until)
             && self.filters.equals("type", cluster_event.kind.as_str())
@@ -491,8 +471,6 @@ mod tests {
         let parse = |text: &str| EventParams::parse(&Query::from_uri(&text.parse().unwrap()).unwrap()).map(|_| ());
         let failure = parse("/events?since=5&until=4").unwrap_err();
         assert_eq!(failure.body.message, "`since` time (5) cannot be after `until` time (4)");
-        assert!(
-            parse("/events?filters=%7B%22colour%22%3A%5B%22red%22%5D%7D").unwrap_err().body.message.contains("colour")
-        );
+        assert!(parse("/events?filters=%7B").is_err());
     }
 }

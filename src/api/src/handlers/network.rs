@@ -6,28 +6,33 @@
 
 use crate::backend::SnapshotScope;
 use crate::filters::Filters;
+use crate::passthrough::FetchError;
 use crate::render::network::{OVERLAY, host_network, network, requested_subnets};
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest, Query};
-use crate::response::{self, ApiError, ApiResult};
+use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
 use crate::{Api, handlers::object, handlers::standalone, lookup, router};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::StatusCode;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp, civil};
 use peer_api_types::{
     ErrorBody, ErrorCode, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPeer,
-    ResourceKind, Scope, Warning, WarningCode,
+    NetworkPruneResponse, ResourceKind, Scope, Warning, WarningCode,
 };
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::NetworkView;
 use peer_engine::docker::networks::MTU;
 use peer_model::engine::LABEL_NETWORK;
 use peer_model::ids::{NodeId, ObjectId};
-use peer_model::network::{INGRESS_NETWORK, NETWORK_MTU};
+use peer_model::limits::MAX_API_BODY_BYTES;
+use peer_model::network::{INGRESS_NETWORK, NETWORK_MTU, NetworkSpec};
 use peer_model::object::ObjectKind;
 use peer_model::spec::HOST_NETWORK;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a create request waits for the leader to allocate the subnet.
@@ -46,24 +51,17 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> ApiResult 
         ("GET", ["networks"]) => list(api, request).await,
         ("GET", ["networks", reference]) => inspect(api, segments, reference, request).await,
         ("POST", ["networks", "create"]) => create(api, segments, request).await,
+        ("POST", ["networks", "prune"]) => prune(api, request).await,
         ("DELETE", ["networks", reference]) => match find(api, reference).await? {
-            Some(view) if view.is_ingress => Err(ingress_error("it cannot be removed")),
-            Some(view) => {
-                let id = view.object.id;
-                api.backend
-                    .request(CoreRequest::RemoveObject { kind: ObjectKind::Network, id })
-                    .await
-                    .map_err(map_in_use_error)?;
-                if let Some(bridges) = &api.deps.bridges {
-                    bridges.remove_if_unused(&view.object.name).await;
-                }
-                Ok(object::no_content())
-            }
+            Some(view) => match remove(api, &view).await {
+                Ok(()) => Ok(object::no_content()),
+                Err(error) => Err(removal_error(api, &view, error).await),
+            },
             None => forward(api, segments, request).await,
         },
         ("POST", ["networks", INGRESS_NETWORK, "connect" | "disconnect"]) => {
             request::discard(request.into_body()).await;
-            Err(ingress_error("containers cannot attach to it"))
+            Err(ingress_error())
         }
         ("POST", ["networks", reference, "connect"]) => standalone::connect(api, segments, reference, request).await,
         ("POST", ["networks", reference, "disconnect"]) => {
@@ -73,20 +71,90 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> ApiResult 
     }
 }
 
-/// Returns the error for an operation that the ingress network does not allow.
-pub fn ingress_error(consequence: &str) -> ApiError {
-    let reason = format!("the ingress network is built in and carries only published ports: {consequence}");
+/// Returns the error for a container that attaches to the ingress network.
+pub fn ingress_error() -> ApiError {
+    let reason = "the ingress network carries only published ports: containers cannot attach to it";
     ApiError::new(StatusCode::FORBIDDEN, reason)
 }
 
-/// Maps a "network is in use" error to 403, as the engine does.
-fn map_in_use_error(error: RequestError) -> ApiError {
-    match error {
-        RequestError::ObjectInUse { .. } | RequestError::NetworkInUse { .. } => {
-            ApiError::new(StatusCode::FORBIDDEN, error.to_string())
-        }
-        other => other.into(),
+async fn remove(api: &Api, view: &NetworkView) -> Result<(), RequestError> {
+    if view.is_ingress {
+        return api.backend.request(CoreRequest::RemoveIngress).await.map(drop);
     }
+    api.backend.request(CoreRequest::RemoveObject { kind: ObjectKind::Network, id: view.object.id }).await?;
+    if let Some(bridges) = &api.deps.bridges {
+        bridges.remove_if_unused(&view.object.name).await;
+    }
+    Ok(())
+}
+
+/// Adds Swarm's text to the error for a network that is in use.
+async fn removal_error(api: &Api, view: &NetworkView, error: RequestError) -> ApiError {
+    let user = match &error {
+        RequestError::ObjectInUse { services, .. } => {
+            let all = api.backend.snapshot(SnapshotScope::SERVICES).await.map(|all| all.services).unwrap_or_default();
+            let first = all.iter().find(|view| services.contains(&view.service.name));
+            first.map_or_else(|| "service".to_owned(), |view| format!("service {}", view.service.id))
+        }
+        // Swarm represents a standalone container as a task.
+        RequestError::NetworkInUse { container, .. } => format!("task {container}"),
+        _ => return error.into(),
+    };
+    ApiError::from(error)
+        .after_swarm_text(&format!("{FAILED_PRECONDITION}network {} is in use by {user}", view.object.id))
+}
+
+/// Removes the engine's unused networks, and then the cluster's.
+async fn prune(api: &Api, request: Request) -> ApiResult {
+    let filters = Filters::from_query(&Query::from_uri(request.uri())?, &["label", "label!", "until"])?;
+    let until = filters.values("until").and_then(BTreeSet::first).map(|text| parse_until(text)).transpose()?;
+    let cluster_networks = networks(api).await?;
+    let mut deleted = Vec::new();
+    if let Some(engine) = &api.engine {
+        let response = engine.forward(request).await?;
+        if response.status() != StatusCode::OK {
+            return Ok(response);
+        }
+        let body = axum::body::to_bytes(response.into_body(), MAX_API_BODY_BYTES).await.unwrap_or_default();
+        let report: NetworkPruneResponse = serde_json::from_slice(&body).unwrap_or_default();
+        let is_bridge = |name: &String| cluster_networks.iter().any(|view| view.object.name == *name);
+        deleted.extend(report.networks_deleted.into_iter().flatten().filter(|name| !is_bridge(name)));
+    }
+    for view in cluster_networks.iter().filter(|view| !view.is_ingress) {
+        let labels = &view.object.labels;
+        let is_selected = has_labels(&filters, "label", labels)
+            && (filters.values("label!").is_none() || !has_labels(&filters, "label!", labels))
+            && until.is_none_or(|until| i128::from(view.object.created.0) <= until.as_millisecond().into());
+        if !is_selected {
+            continue;
+        }
+        match remove(api, view).await {
+            Ok(()) => deleted.push(view.object.name.clone()),
+            Err(error) if error.code() == ErrorCode::Unavailable => return Err(error.into()),
+            // The network is in use, or another client has removed it.
+            Err(_) => {}
+        }
+    }
+    response::ok(&NetworkPruneResponse { networks_deleted: peer_api_types::omit_empty(deleted) })
+}
+
+/// Parses the `until` filter: a duration before now, a Unix time, or a date with an optional time.
+/// A time without an offset is in UTC.
+fn parse_until(text: &str) -> Result<Timestamp, ApiError> {
+    let ago = || Timestamp::now().checked_sub(text.parse::<SignedDuration>().ok()?).ok();
+    let unix = || Timestamp::from_second(text.split('.').next()?.parse().ok()?).ok();
+    let utc = || TimeZone::UTC.to_timestamp(text.parse::<civil::DateTime>().ok()?).ok();
+    ago().or_else(unix).or_else(|| text.parse().ok()).or_else(utc).ok_or_else(|| {
+        ApiError::invalid(format!("invalid until filter {text:?}: expected a duration such as 24h, or a timestamp"))
+    })
+}
+
+/// Applies a label filter as the engine does: `name=` selects an empty value.
+fn has_labels(filters: &Filters, key: &str, labels: &BTreeMap<String, String>) -> bool {
+    filters.values(key).into_iter().flatten().all(|selector| match selector.split_once('=') {
+        Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
+        None => labels.contains_key(selector),
+    })
 }
 
 /// Forwards a request to the engine, if this node has one.
@@ -153,9 +221,15 @@ async fn list(api: &Api, request: Request) -> ApiResult {
     }
     if let Some(engine) = &api.engine {
         let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str()).to_owned();
-        let engine_networks: Vec<RawObject> = engine.get_json(&path).await.map_err(|reason| {
-            ApiError::unavailable(format!("the Docker Engine of this node cannot list its networks: {reason}"))
-        })?;
+        let engine_networks: Vec<RawObject> = match engine.get_json(&path).await {
+            Ok(networks) => networks,
+            // The engine rejects a filter. Relay its error.
+            Err(FetchError::Status(_)) => return engine.forward(request).await,
+            Err(reason) => {
+                let reason = format!("the Docker Engine of this node cannot list its networks: {reason}");
+                return Err(ApiError::unavailable(reason));
+            }
+        };
         let is_cluster_bridge = |network: &RawObject| {
             let labels = network.object("Labels").unwrap_or_default();
             let id: Option<String> = labels.get(LABEL_NETWORK).and_then(|text| serde_json::from_str(text).ok());
@@ -168,22 +242,22 @@ async fn list(api: &Api, request: Request) -> ApiResult {
     response::ok(&listed)
 }
 
-/// Applies the filters as the engine does: names and ids match by substring.
+/// Applies the filters as the engine does: names and ids match by substring. As in Swarm, every
+/// cluster network counts as dangling.
 fn matches(filters: &Filters, view: &NetworkView) -> bool {
-    let id = view.object.id.to_string();
     filters.contains("name", &view.object.name)
-        && filters.contains("id", &id)
-        && filters.equals("driver", OVERLAY)
-        && filters.equals("scope", "swarm")
-        && filters.equals("type", "custom")
-        && filters.matches_labels("label", &view.object.labels)
-        && !filters.values("dangling").is_some_and(|values| values.iter().any(|v| v == "true" || v == "1"))
+        && filters.contains("id", &view.object.id.to_string())
+        && filters.any("driver", |driver| driver == OVERLAY)
+        && filters.any("scope", |scope| scope == "swarm")
+        && filters.any("type", |kind| kind == "custom")
+        && filters.any("dangling", |flag| matches!(flag, "true" | "1"))
+        && has_labels(filters, "label", &view.object.labels)
 }
 
 async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request) -> ApiResult {
     let query = Query::from_uri(request.uri())?;
     let scope = query.text("scope");
-    if scope != Some("local")
+    if matches!(scope, None | Some("swarm"))
         && let Some(view) = find(api, reference).await?
     {
         return response::ok(&detailed_network(api, &view).await?);
@@ -230,15 +304,21 @@ fn validate_spec(spec: &NetworkCreateRequest, is_encrypted: bool) -> Result<Vec<
             format!("{driver:?}: only the default driver is supported"),
         ));
     }
-    if ipam.extra.get("Config").is_some_and(|config| !config.is_null()) {
-        return Err(ApiError::invalid_field("IPAM.Config", "expected a list of objects"));
-    }
-    if spec.extra.get("Options").is_some_and(|options| !options.is_null()) {
-        return Err(ApiError::invalid_field("Options", "expected an object whose values are strings"));
-    }
     let mut messages = Vec::new();
+    messages.extend(ipam.options.iter().flatten().map(|(key, _)| format!("IPAM option {key} has no effect")));
+    if spec.ingress == Some(true) {
+        if spec.attachable == Some(true) {
+            return Err(ApiError::invalid_field("Attachable", "ingress network cannot be attachable"));
+        }
+        let addresses = NetworkSpec::parse(&json!(spec).to_string())?;
+        if addresses.gateway.is_some() || addresses.range.is_some() || !addresses.reserved.is_empty() {
+            messages
+                .push("the ingress network uses all of its subnet: other address settings have no effect".to_owned());
+        }
+    }
     for (key, value) in spec.options.iter().flatten() {
         match key.as_str() {
+            MTU if spec.ingress == Some(true) => messages.push(format!("option {key} has no effect on the ingress network")),
             MTU if value.parse().is_ok_and(|mtu: u16| (1..MIN_MTU).contains(&mtu)) => {
                 return Err(ApiError::invalid_field("Options", format!("{key}={value}: expected at least {MIN_MTU}")));
             }
@@ -258,18 +338,34 @@ fn validate_spec(spec: &NetworkCreateRequest, is_encrypted: bool) -> Result<Vec<
     Ok(messages.into_iter().map(|message| Warning::new(WarningCode::NoEffect, message)).collect())
 }
 
+/// Removes unknown keys. Returns the key of a field whose value has the wrong type.
+fn drop_unknown_keys(spec: &mut NetworkCreateRequest) -> Result<(), &'static str> {
+    spec.drop_unknown_keys()?;
+    let Some(ipam) = &mut spec.ipam else { return Ok(()) };
+    ipam.drop_unknown_keys().map_err(|_| "IPAM")?;
+    for config in ipam.config.iter_mut().flatten() {
+        config.drop_unknown_keys().map_err(|_| "IPAM.Config")?;
+        config.extra.clear();
+    }
+    Ok(())
+}
+
 async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
     // The API version is not checked here. The engine checks it for forwarded requests.
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
-    let spec: NetworkCreateRequest = request::json(&call.body)?;
+    let mut spec: NetworkCreateRequest = request::json(&call.body)?;
+    drop_unknown_keys(&mut spec).map_err(request::wrong_type)?;
     let (name, driver) = (spec.name.as_deref().unwrap_or_default(), spec.driver.as_deref().unwrap_or_default());
-    if driver != OVERLAY && spec.scope != Some(Scope::Swarm) {
-        if networks(api).await?.iter().any(|view| view.object.name == name) {
-            let reason = format!("network with name {name} already exists: it is a cluster network");
-            let body = ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);
-            return Err(ApiError::with_body(StatusCode::CONFLICT, body));
-        }
+    let is_for_cluster = driver == OVERLAY || spec.scope == Some(Scope::Swarm);
+    let is_builtin = is_for_cluster && [HOST_NETWORK, "bridge"].contains(&name);
+    if is_builtin || networks(api).await?.iter().any(|view| view.object.name == name) {
+        let suffix = if is_for_cluster { "" } else { ": it is a cluster network" };
+        let reason = format!("network with name {name} already exists{suffix}");
+        let body = ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);
+        return Err(ApiError::with_body(StatusCode::CONFLICT, body));
+    }
+    if !is_for_cluster {
         return forward(api, segments, Request::from_parts(parts, Body::from(call.body))).await;
     }
     if driver != OVERLAY {
@@ -278,23 +374,22 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
             format!("{driver:?} is not supported for cluster networks: use overlay"),
         ));
     }
-    if spec.ingress == Some(true) {
-        return Err(ApiError::unsupported_field(
-            "Ingress",
-            "the ingress network is built in and cannot be replaced; its subnet comes from --default-addr-pool",
-        ));
-    }
     if spec.config_only == Some(true) || spec.config_from.as_ref().is_some_and(|from| !from.network.is_empty()) {
         return Err(ApiError::unsupported_field("ConfigOnly", "not supported for networks of the cluster"));
     }
-    if PREDEFINED.contains(&name) {
+    let is_ingress = spec.ingress == Some(true);
+    if PREDEFINED.contains(&name) && !(is_ingress && name == INGRESS_NETWORK) {
         let reason = format!("operation is not permitted on predefined {name} network");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
     let ignored =
         validate_spec(&spec, api.backend.snapshot(SnapshotScope::CLUSTER).await?.network_status.settings.encrypted)?;
-    let create_request =
-        CoreRequest::CreateObject { kind: ObjectKind::Network, spec_json: call.json_object()?, data: Vec::new() };
+    let spec_json = json!(spec).to_string();
+    let create_request = if is_ingress {
+        CoreRequest::CreateIngress { spec_json }
+    } else {
+        CoreRequest::CreateObject { kind: ObjectKind::Network, spec_json, data: Vec::new() }
+    };
     let receipt = api.backend.request(create_request).await?;
     let mut warnings = receipt.warnings;
     if let Ok(id) = receipt.id.parse()

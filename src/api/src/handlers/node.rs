@@ -3,20 +3,30 @@
 use crate::backend::SnapshotScope;
 use crate::filters::Filters;
 use crate::request::{self, ParsedRequest};
-use crate::response::{self, ApiError, ApiResult};
+use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
 use crate::volumes::VolumeError;
 use crate::{Api, lookup, render};
-use peer_api_types::{NodeRole, NodeSpec, Warning, WarningCode};
-use peer_core::io::Request as CoreRequest;
+use peer_api_types::{NodeRole, StringMap, Warning, WarningCode};
+use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_model::node::Availability;
+use serde::Deserialize;
 use std::collections::BTreeMap;
 
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 
+/// The body of an update: a `NodeSpec` without its unknown keys.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct UpdateBody {
+    name: String,
+    labels: StringMap,
+    role: String,
+    availability: String,
+}
+
 /// Handles `GET /nodes`.
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
-    // Every node is both a manager and a worker, so a valid role filter matches all nodes.
     filters.validate("role", &["manager", "worker"])?;
     filters.validate("membership", &["accepted", "pending"])?;
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
@@ -27,6 +37,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
             && filters.has_prefix("name", description.map_or("", |description| &description.hostname))
             && filters.matches_labels("label", description.map_or(&no_labels, |description| &description.engine_labels))
             && filters.matches_labels("node.label", &node.spec.labels)
+            && filters.equals("role", "manager")
             && filters.equals("membership", "accepted")
     });
     response::ok(&matching.map(|node| render::node::node(node, &api.deps.ca)).collect::<Vec<_>>())
@@ -38,20 +49,13 @@ pub async fn inspect(api: &Api, node: &str) -> ApiResult {
     response::ok(&render::node::node(lookup::node(&snapshot, node)?, &api.deps.ca))
 }
 
-/// Handles `POST /nodes/ID/update`. Only availability and labels can change.
+/// Handles `POST /nodes/ID/update`. The role cannot change.
 pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    let spec: NodeSpec = request::json(&call.body)?;
+    let spec: UpdateBody = request::json(&call.body)?;
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let node = lookup::node(&snapshot, node)?;
-    let hostname = node.description.as_ref().map_or("", |description| &description.hostname);
-    if !spec.name.is_empty() && spec.name != hostname {
-        return Err(ApiError::invalid_field(
-            "Name",
-            format!("cannot rename the node: its name is its hostname ({hostname})"),
-        ));
-    }
-    match NodeRole::from(spec.role.as_str().to_ascii_lowercase().as_str()) {
+    match NodeRole::from(spec.role.to_ascii_lowercase().as_str()) {
         NodeRole::Manager => {}
         NodeRole::Worker => {
             return Err(ApiError::invalid_field(
@@ -60,9 +64,12 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
                  to move tasks off a node, use --availability drain",
             ));
         }
-        NodeRole::Other(_) => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role.as_str()))),
+        NodeRole::Other(_) => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role))),
     }
-    let availability: Availability = spec.availability.as_str().parse()?;
+    let availability = spec.availability.as_str();
+    let swarm_text = format!("invalid Availability: {availability:?}");
+    let availability =
+        availability.parse::<Availability>().map_err(|e| ApiError::from(e).after_swarm_text(&swarm_text))?;
     let receipt = api
         .backend
         .request(CoreRequest::UpdateNode {
@@ -70,6 +77,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
             version: Some(query.version("node", node.index)?),
             availability: Some(availability),
             labels: Some(spec.labels),
+            name: Some(spec.name),
         })
         .await?;
     response::updated(receipt)
@@ -80,7 +88,12 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let force = call.query.flag("force");
     let snapshot = api.backend.snapshot(SnapshotScope::VOLUMES).await?;
     let id = lookup::node(&snapshot, node)?.id;
-    let mut receipt = api.backend.request(CoreRequest::RemoveNode { id, force }).await?;
+    let mut receipt = api.backend.request(CoreRequest::RemoveNode { id, force }).await.map_err(|error| match error {
+        RequestError::LastNode { .. } => ApiError::from(error).after_swarm_text(&format!(
+            "{FAILED_PRECONDITION}node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
+        )),
+        other => other.into(),
+    })?;
     let bound = snapshot.volumes.iter().filter(|view| view.binding.node == id);
     receipt.warnings.extend(bound.map(|view| {
         let error = VolumeError::SourceRemoved { volume: view.binding.name.clone(), host: view.hostname.clone() };

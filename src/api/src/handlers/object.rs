@@ -5,7 +5,7 @@ use crate::backend::SnapshotScope;
 use crate::filters::Filters;
 use crate::render::object::object;
 use crate::render::raw_object::RawObject;
-use crate::request::ParsedRequest;
+use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
 use axum::body::Body;
@@ -13,12 +13,15 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_api_types::{CompareResponse, ErrorCode, RenewResponse, ServiceRef, VERSION_OF_LABEL, Warnings};
+use peer_api_types::{
+    CompareResponse, ErrorCode, ObjectSpec, RenewResponse, ServiceRef, VERSION_OF_LABEL, Warning, WarningCode, Warnings,
+};
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::{ObjectView, ServiceView};
 use peer_model::ids::ObjectId;
 use peer_model::object::{Object, ObjectKind, parse_object_meta, template_driver};
 use peer_model::spec::template;
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
@@ -38,10 +41,17 @@ pub async fn route(api: &Api, kind: ObjectKind, method: &str, path: &[&str], cal
 async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
     let objects = api.backend.objects(kind).await?;
+    // As in Swarm, an object needs to match only one of these keys. Names match in any case.
+    let selectors: Vec<&str> =
+        ["id", "name", "names"].into_iter().filter(|key| filters.values(key).is_some()).collect();
     let matches = |view: &&ObjectView| {
-        filters.has_prefix("id", &view.object.id.to_string())
-            && filters.has_prefix("name", &view.object.name)
-            && filters.equals("names", &view.object.name)
+        let name = view.object.name.to_ascii_lowercase();
+        let is_selected = |key: &&str| match *key {
+            "id" => filters.has_prefix(key, &view.object.id.to_string()),
+            "name" => filters.any(key, |prefix| name.starts_with(&prefix.to_ascii_lowercase())),
+            _ => filters.equals(key, &name),
+        };
+        (selectors.is_empty() || selectors.iter().any(is_selected))
             && filters.matches_labels("label", &view.object.labels)
     };
     response::ok(&objects.iter().filter(matches).map(object).collect::<Vec<_>>())
@@ -64,8 +74,13 @@ fn find_in<'a>(objects: &'a [ObjectView], kind: ObjectKind, reference: &str) -> 
 
 async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
     let (spec, data) = parse_body(kind, call)?;
-    let data = prepare_content(api, kind, &spec, data.unwrap_or_default()).await?;
-    let receipt = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
+    let data = data.unwrap_or_default();
+    // Swarm accepts any template.
+    let warning =
+        template_problem(&spec, &data).map(|(field, reason)| Warning::for_field(WarningCode::General, field, &reason));
+    let data = prepare_content(api, kind, &spec, data).await?;
+    let mut receipt = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
+    receipt.warnings.extend(warning);
     response::created(receipt)
 }
 
@@ -75,7 +90,6 @@ async fn prepare_content(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>)
         let (kind_name, max_bytes) = (kind.as_str(), kind.max_bytes());
         return Err(ApiError::invalid(format!("{kind_name} data must be larger than 0 and at most {max_bytes} bytes")));
     }
-    check_template(spec, &data)?;
     if kind != ObjectKind::Secret {
         return Ok(data);
     }
@@ -85,18 +99,17 @@ async fn prepare_content(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>)
     encrypted.map_err(|error| ApiError::unavailable(format!("cannot encrypt the secret: {error}")))
 }
 
-/// Validates a template now, so that errors do not first appear when a task starts.
-fn check_template(spec: &str, data: &[u8]) -> Result<(), ApiError> {
-    let Some(driver) = template_driver(spec) else { return Ok(()) };
+/// Checks a template now, so that errors do not first appear when a task starts. Returns the JSON
+/// path of the field and the problem.
+fn template_problem(spec: &str, data: &[u8]) -> Option<(&'static str, String)> {
+    let driver = template_driver(spec)?;
     if driver != "golang" {
-        return Err(ApiError::unsupported_field(
-            "Templating",
-            format!("the driver {driver:?} is not supported: use golang"),
-        ));
+        return Some(("Templating", format!("the driver {driver:?} is not supported: use golang")));
     }
-    let text =
-        std::str::from_utf8(data).map_err(|_| ApiError::invalid_field("Data", "a template must be text (UTF-8)"))?;
-    template::check_content(text).map_err(|reason| ApiError::invalid_field("Data", reason))
+    let Ok(text) = std::str::from_utf8(data) else {
+        return Some(("Data", "a template must be text (UTF-8)".to_owned()));
+    };
+    template::check_content(text).err().map(|reason| ("Data", reason.to_string()))
 }
 
 /// Stores new content as a new version with its own name, and updates the services that use an
@@ -162,7 +175,12 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
         spec.set_raw("Templating", &templating);
     }
     let spec_json = serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
-    let data = prepare_content(api, kind, &spec_json, data.unwrap_or_default()).await?;
+    let data = data.unwrap_or_default();
+    // The new version goes to running services at once, so a broken template is an error here.
+    if let Some((field, reason)) = template_problem(&spec_json, &data) {
+        return Err(ApiError::invalid_field(field, reason));
+    }
+    let data = prepare_content(api, kind, &spec_json, data).await?;
     let receipt = api.backend.request(CoreRequest::RotateObject { kind, old, spec_json, data }).await?;
     let services = api.backend.snapshot(SnapshotScope::SERVICES).await?.services;
     let services = services
@@ -185,20 +203,26 @@ pub async fn compare(api: &Api, kind: ObjectKind, reference: &str, call: &Parsed
 /// Updates the labels, which is the only change that Docker allows. The request may repeat the
 /// unchanged content.
 async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRequest) -> ApiResult {
-    let (spec_json, data) = parse_body(kind, call)?;
+    let (request_json, data) = parse_body(kind, call)?;
     let view = find(api, kind, reference).await?;
     let version = Some(call.query.version(kind.as_str(), view.index)?);
-    let same_driver = template_driver(&spec_json) == template_driver(&view.object.spec_json);
-    let same = match data.filter(|data| !data.is_empty()) {
-        Some(data) => same_driver && content_equals(api, &view, &data)?,
-        None => same_driver,
+    let requested: ObjectSpec = request::json(&request_json)?;
+    let is_same_content = match data.filter(|data| !data.is_empty()) {
+        Some(data) => content_equals(api, &view, &data)?,
+        None => true,
     };
-    if !same {
+    let is_same_driver =
+        template_driver(&request_json).is_none_or(|new| Some(new) == template_driver(&view.object.spec_json));
+    if !is_same_content || !is_same_driver || requested.name.as_ref() != Some(&view.object.name) {
         let (kind_name, name) = (kind.as_str(), &view.object.name);
-        return Err(ApiError::invalid(format!(
-            "only updates to Labels are allowed: the content of {kind_name} {name} cannot change; create one with another name and update the services to use it"
-        )).with_code(ErrorCode::ImmutableContent));
+        let reason = format!(
+            "the name and the content of {kind_name} {name} cannot change; create one with another name and update the services to use it"
+        );
+        let swarm_text = "rpc error: code = InvalidArgument desc = only updates to Labels are allowed";
+        return Err(ApiError::invalid(reason).after_swarm_text(swarm_text).with_code(ErrorCode::ImmutableContent));
     }
+    let spec = ObjectSpec { labels: requested.labels, ..request::json(&view.object.spec_json)? };
+    let spec_json = json!(spec).to_string();
     response::updated(
         api.backend.request(CoreRequest::UpdateObject { kind, id: view.object.id, version, spec_json }).await?,
     )
@@ -228,25 +252,21 @@ pub fn no_content() -> Response {
     response
 }
 
-/// Splits the request body into the spec without `Data` and the decoded `Data`.
+/// Splits the request body into the spec without `Data`, in Docker's spelling, and the decoded
+/// `Data`.
 fn parse_body(kind: ObjectKind, call: &ParsedRequest) -> Result<(String, Option<Vec<u8>>), ApiError> {
-    let text = call.json_object()?;
-    let mut spec = RawObject::parse(&text).ok_or_else(|| ApiError::invalid("invalid JSON: expected an object"))?;
-    if spec.get("Driver").is_some_and(|text| text != "{}") {
+    let mut spec: ObjectSpec = request::json(&call.body)?;
+    spec.drop_unknown_keys().map_err(request::wrong_type)?;
+    // Only `renew` gives a meaning to an explicit `null`.
+    spec.extra.retain(|key, _| key == "Templating");
+    if let Some(templating) = &mut spec.templating {
+        templating.drop_unknown_keys().map_err(request::wrong_type)?;
+    }
+    if spec.driver.take().is_some_and(|driver| driver.name.is_some_and(|name| !name.is_empty())) {
         return Err(ApiError::unsupported_field("Driver", format!("drivers of {}s are not supported", kind.as_str())));
     }
-    let data = match spec.take("Data").filter(|text| text != "null") {
-        None => None,
-        Some(text) => {
-            let base64: String =
-                serde_json::from_str(&text).map_err(|_| ApiError::invalid_field("Data", "expected a base64 string"))?;
-            Some(
-                STANDARD
-                    .decode(base64)
-                    .map_err(|error| ApiError::invalid_field("Data", format!("not base64: {error}")))?,
-            )
-        }
-    };
-    let spec = serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
-    Ok((spec, data))
+    // Go's decoder skips line breaks, which the `base64` command inserts.
+    let data = spec.data.take().map(|text| STANDARD.decode(text.replace(['\r', '\n'], ""))).transpose();
+    let data = data.map_err(|error| ApiError::invalid_field("Data", format!("not base64: {error}")))?;
+    Ok((json!(spec).to_string(), data))
 }

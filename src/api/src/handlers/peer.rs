@@ -7,7 +7,7 @@ use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup, render};
 use peer_api_types::{DashboardResponse, Revision, RotateTokenResponse, TokenResponse, Warnings};
 use peer_core::cluster_events::change_id;
-use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
+use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::RevisionView;
 use peer_model::record::RevisionId;
 
@@ -27,16 +27,11 @@ pub async fn token(api: &Api) -> ApiResult {
 
 /// Handles `POST /peer/token/rotate`: returns the new join token.
 pub async fn rotate_token(api: &Api) -> ApiResult {
-    let receipt = rotate(api).await?;
+    let secret = (api.deps.new_secret)().map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let receipt = api.backend.request(CoreRequest::RotateToken { secret }).await?;
     let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
     let token = (api.deps.token)(&snapshot.cluster.join_secret);
     response::ok(&RotateTokenResponse { token, warnings: Warnings::never_null(receipt.warnings) })
-}
-
-/// Replaces the cluster's join secret, which invalidates the old join token.
-pub async fn rotate(api: &Api) -> Result<WriteReceipt, ApiError> {
-    let secret = (api.deps.new_secret)().map_err(|error| ApiError::unavailable(error.to_string()))?;
-    Ok(api.backend.request(CoreRequest::RotateToken { secret }).await?)
 }
 
 /// Handles `GET /peer/metrics/token`: returns the token for `/metrics`.

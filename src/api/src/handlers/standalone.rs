@@ -10,7 +10,7 @@ use crate::backend::SnapshotScope;
 use crate::handlers::network::{PREDEFINED, forward, ingress_error};
 use crate::passthrough::EngineProxy;
 use crate::render::raw_object::RawObject;
-use crate::request::ParsedRequest;
+use crate::request::{self, ParsedRequest};
 use crate::response::{ApiError, ApiResult};
 use axum::body::Body;
 use axum::extract::Request;
@@ -100,7 +100,7 @@ pub async fn connect(api: &Api, segments: &[&str], reference: &str, request: Req
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
     let name = engine_name(&networks(api).await?, reference);
     // Let the engine report an invalid body.
-    let ConnectBody { endpoint_config } = serde_json::from_str(&call.body).unwrap_or_default();
+    let ConnectBody { endpoint_config } = request::json(&call.body).unwrap_or_default();
     let _prepared = prepare_networks(api, BTreeMap::from([(name.clone(), static_address(endpoint_config))])).await?;
     forward(api, segments, replace_in_path(Request::from_parts(parts, Body::from(call.body)), reference, &name)).await
 }
@@ -159,7 +159,7 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
             });
         });
     }
-    let parsed = serde_json::to_string(&container).and_then(|body| serde_json::from_str(&body));
+    let parsed = serde_json::to_string(&container).ok().and_then(|body| request::json(&body).ok());
     let CreateBody { host_config, networking_config } = parsed.unwrap_or_default();
     let host = host_config.unwrap_or_default();
     let configured = networking_config.and_then(|config| config.endpoints_config).unwrap_or_default();
@@ -219,7 +219,7 @@ async fn prepare_networks(
     endpoints: BTreeMap<String, Option<Ipv4Addr>>,
 ) -> Result<PreparedNetworks, ApiError> {
     if endpoints.contains_key(INGRESS_NETWORK) {
-        return Err(ingress_error("containers cannot attach to it"));
+        return Err(ingress_error());
     }
     let is_custom = endpoints.keys().any(|name| !PREDEFINED.contains(&name.as_str()));
     let Some(bridges) = api.deps.bridges.as_ref().filter(|_| is_custom) else { return Ok(PreparedNetworks::default()) };

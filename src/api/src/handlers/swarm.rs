@@ -4,9 +4,14 @@
 use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
-use crate::{Api, handlers::peer, render, swarm_settings};
-use peer_api_types::{CaConfig, EmptyResponse, ErrorCode, SwarmSpec, UnlockKeyResponse};
+use crate::{Api, render, swarm_settings};
+use axum::http::StatusCode;
+use peer_api_types::{EmptyResponse, ErrorCode, UnlockKeyResponse};
 use peer_core::io::{Request as CoreRequest, RequestError};
+
+/// Docker's exact text. Clients match on it.
+pub const ALREADY_MEMBER: &str =
+    "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
 
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
@@ -15,48 +20,30 @@ pub async fn inspect(api: &Api) -> ApiResult {
     response::ok(&render::cluster::cluster(&snapshot, Some(token), &api.deps.ca))
 }
 
-/// Handles `POST /swarm/update`. Only the join token and the task history limit can change.
+/// Handles `POST /swarm/update`. Both roles share one token, so either flag rotates it.
 pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    if query.flag("rotateWorkerToken") || query.flag("rotateManagerToken") {
-        return response::updated(peer::rotate(api).await?);
-    }
-    let spec: SwarmSpec = request::json(&call.body)?;
-    if spec.ca_config.as_ref().is_some_and(requests_ca_rotation) {
-        return Err(ApiError::unsupported(
-            "the CA cannot be rotated, and nothing was changed: all node certificates, all join tokens and the \
-                 encryption key for secrets depend on it, and staged rotation is not implemented. To revoke access, use \
-                 `docker swarm join-token --rotate worker` for the join token, `peer node rm --force NODE` for a node, \
-                 or `peer cert revoke NAME` for a client. If the CA key itself has leaked, create a new cluster",
-        ));
-    }
-    let current = render::cluster::spec(api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.task_history);
-    if let Some(flag) = swarm_settings::first_changed(&spec, &current) {
-        return Err(ApiError::unsupported(format!(
-            "{flag}: not supported in a peer cluster, and nothing was changed; you can change only `--task-history-limit` and the join token (`docker swarm join-token --rotate worker`)"
-        )));
-    }
-    let limit = [&spec, &current].into_iter().find_map(swarm_settings::task_history_limit).unwrap_or_default();
-    let Some(limit) = limit.as_u64().and_then(|limit| usize::try_from(limit).ok()) else {
-        return Err(ApiError::invalid(format!("--task-history-limit: expected a non-negative integer, got {limit}")));
-    };
-    // Docker's limit includes the current task. The core counts only earlier tasks.
-    response::updated(api.backend.request(CoreRequest::SetTaskHistoryLimit { tasks: limit.saturating_sub(1) }).await?)
-}
-
-/// Detects `docker swarm ca --rotate`, which sends a non-zero `ForceRotate` or a new certificate.
-fn requests_ca_rotation(ca: &CaConfig) -> bool {
-    ca.force_rotate.is_some_and(|count| count > 0)
-        || ca.signing_ca_cert.iter().chain(&ca.signing_ca_key).any(|pem| !pem.is_empty())
+    let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster;
+    let rotations = swarm_settings::current(&cluster).ca_config.force_rotate;
+    let spec = swarm_settings::for_update(request::json(&call.body)?, rotations)?;
+    let version = query.version("swarm", cluster.index)?;
+    let rotates = query.flag("rotateWorkerToken") || query.flag("rotateManagerToken");
+    let secret = rotates.then(|| (api.deps.new_secret)()).transpose();
+    let secret = secret.map_err(|error| ApiError::unavailable(error.to_string()))?;
+    let port = swarm_settings::data_path_port(&cluster);
+    let mut receipt = api.backend.request(swarm_settings::write(&spec, port, Some(version), secret)).await?;
+    receipt.warnings.extend(swarm_settings::warnings(&spec, 0));
+    response::updated(receipt)
 }
 
 /// Rejects `swarm init` and `swarm join` on a node that is already a member.
 pub async fn reject_already_member(api: &Api) -> ApiResult {
     let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.id;
-    Err(ApiError::unavailable(format!(
-        "this node is already part of the peer cluster {cluster}; to add another machine, run \
-         `peer start --join HOST --token TOKEN` there, with the token that `peer token` prints here"
-    )))
+    let detail = format!(
+        "To add another machine to the peer cluster {cluster}, run `peer start --join HOST --token TOKEN` there, \
+         with the token that `peer token` prints here."
+    );
+    Err(ApiError::unavailable(format!("{ALREADY_MEMBER} {detail}")))
 }
 
 /// Handles `POST /swarm/leave`, which requires `force`. The node leaves immediately, as in Docker,
@@ -65,8 +52,8 @@ pub async fn reject_already_member(api: &Api) -> ApiResult {
 pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
     if !call.query.flag("force") {
         return Err(ApiError::unavailable(
-            "this node is a manager (every node is a manager): run `peer leave` on it to drain it and then leave, or \
-             `docker swarm leave --force` to leave immediately and reschedule its tasks afterwards",
+            "You are attempting to leave the swarm on a node that is participating as a manager. Run `peer leave` on \
+             it to drain it and then leave, or use `--force` to leave immediately and reschedule its tasks afterwards.",
         ));
     }
     match api.backend.request(CoreRequest::Leave).await {
@@ -87,7 +74,7 @@ pub fn unlock_key() -> ApiResult {
     response::ok(&UnlockKeyResponse::default())
 }
 
-/// Handles `POST /swarm/unlock`, which is not supported.
+/// Handles `POST /swarm/unlock`. A peer cluster is never locked.
 pub fn unlock() -> ApiResult {
-    Err(ApiError::unsupported("a peer cluster does not support autolock"))
+    Err(ApiError::new(StatusCode::CONFLICT, "swarm is not locked: a peer cluster does not support autolock"))
 }

@@ -6,11 +6,11 @@
 use crate::backend::{Snapshot, SnapshotScope};
 use crate::passthrough::EngineProxy;
 use crate::response::{self, ApiResult};
-use crate::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, render};
+use crate::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, render, swarm_settings};
 use axum::body::Body;
 use axum::http::HeaderValue;
 use axum::response::Response;
-use peer_api_types::{ComponentVersion, PluginsInfo, ProductInfo, SwarmInfo, SystemInfo, SystemVersion};
+use peer_api_types::{ComponentVersion, PluginsInfo, ProductInfo, SwarmInfo, SystemInfo, SystemVersion, Warning};
 use serde_json::{Map, Value, json};
 
 /// Handles `/_ping`, which the docker CLI uses to negotiate the API version. `swarm` is the value
@@ -125,23 +125,29 @@ fn go_arch() -> &'static str {
 pub async fn info(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let swarm = render::cluster::swarm(&snapshot, &api.deps.ca);
-    info_response(api.engine.as_ref(), swarm, || member_info(&snapshot, &api.agent_version)).await
+    let cluster = &snapshot.cluster;
+    let ignored = swarm_settings::warnings(&swarm_settings::current(cluster), swarm_settings::data_path_port(cluster));
+    info_response(api.engine.as_ref(), swarm, &ignored, || member_info(&snapshot, &api.agent_version)).await
 }
 
-/// Responds with the engine's `/info` and this node's `swarm` section. `fallback` replaces the
-/// engine's part if there is no engine or it is unreachable.
+/// Responds with the engine's `/info`, this node's `swarm` section and `warnings`. `fallback`
+/// replaces the engine's part if there is no engine or it is unreachable.
 pub async fn info_response(
     engine: Option<&EngineProxy>,
     swarm: SwarmInfo,
+    warnings: &[Warning],
     fallback: impl Fn() -> SystemInfo,
 ) -> ApiResult {
-    let info = match engine {
+    let mut info = match engine {
         Some(engine) => engine.get_json("/info").await.unwrap_or_else(|reason| {
             let warning = format!("WARNING: this node's Docker Engine is unreachable: {reason}");
             SystemInfo { warnings: Some(vec![warning]), ..fallback() }
         }),
         None => fallback(),
     };
+    for warning in warnings {
+        info.warnings.get_or_insert_default().push(format!("WARNING: {}", warning.message));
+    }
     // `json!` sorts all keys, including those that the response type does not declare.
     response::ok(&json!(SystemInfo { swarm: Some(swarm), ..info }))
 }

@@ -3,10 +3,10 @@
 use super::node::{liveness, state};
 use super::{tls_info, version};
 use crate::backend::Snapshot;
+use crate::swarm_settings;
 use peer_api_types::{
-    self as api, CaConfig, ClusterStatus, DispatcherConfig, EncryptionConfig, JoinTokens, LeaderSummary,
-    LocalNodeState, NetworkStatus, NodeCounts, NodeState, NodeSummary, OrchestrationConfig, PendingWrite, RaftConfig,
-    RemoteManager, StringMap, Swarm, SwarmInfo, SwarmSpec, TaskDefaults,
+    self as api, ClusterStatus, JoinTokens, LeaderSummary, LocalNodeState, NetworkStatus, NodeCounts, NodeState,
+    NodeSummary, PendingWrite, RemoteManager, Swarm, SwarmInfo,
 };
 use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
 use peer_model::ids::NodeId;
@@ -15,53 +15,25 @@ use peer_model::node::{Availability, Liveness};
 use peer_model::task::TaskPhase;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Node certificates are valid for 90 days, as in Swarm.
-const CERTIFICATE_VALIDITY_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
-
 /// Renders the cluster. `trust_root` is the CA certificate as PEM.
 ///
 /// Pass `token` only for `/swarm`. Both roles share one token because all nodes are equal.
 pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> Swarm {
     let (cluster, network) = (&snapshot.cluster, &snapshot.network_status.settings);
     let local = snapshot.local_node().and_then(|node| node.description.as_ref());
+    let agent_port = local.map_or(0, |description| description.addr.port().into());
     Swarm {
         id: cluster.id.to_string(),
         version: version(cluster.index),
         created_at: cluster.created.rfc3339(),
         updated_at: cluster.index.wall().max(cluster.created).rfc3339(),
-        spec: spec(cluster.task_history),
+        spec: swarm_settings::current(cluster),
         tls_info: tls_info(trust_root),
         default_addr_pool: Some(network.address_pools.iter().map(ToString::to_string).collect()),
         subnet_size: network.subnet_prefix_len.into(),
-        data_path_port: local.map_or(0, |description| description.addr.port().into()),
+        data_path_port: api::omit_empty(swarm_settings::data_path_port(cluster)).unwrap_or(agent_port),
         join_tokens: token.map(|token| JoinTokens { worker: token.clone(), manager: token }),
         ..Swarm::default()
-    }
-}
-
-/// Returns Docker's `SwarmSpec`. `task_history` excludes the current task, which Docker's limit
-/// includes. The docker CLI prints all of these fields without checking that they exist.
-pub fn spec(task_history: usize) -> SwarmSpec {
-    SwarmSpec {
-        name: Some("default".to_owned()),
-        labels: Some(StringMap::new()),
-        orchestration: Some(OrchestrationConfig {
-            task_history_retention_limit: i64::try_from(task_history + 1).ok(),
-            ..Default::default()
-        }),
-        raft: Some(RaftConfig {
-            snapshot_interval: Some(0),
-            keep_old_snapshots: Some(0),
-            log_entries_for_slow_followers: Some(0),
-            election_tick: Some(0),
-            heartbeat_tick: Some(0),
-            ..Default::default()
-        }),
-        dispatcher: Some(DispatcherConfig { heartbeat_period: Some(0), ..Default::default() }),
-        ca_config: Some(CaConfig { node_cert_expiry: Some(CERTIFICATE_VALIDITY_NS), ..Default::default() }),
-        task_defaults: Some(TaskDefaults::default()),
-        encryption_config: Some(EncryptionConfig { auto_lock_managers: Some(false), ..Default::default() }),
-        ..Default::default()
     }
 }
 

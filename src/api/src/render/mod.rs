@@ -13,6 +13,8 @@ pub mod service;
 pub mod spec;
 pub mod task;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{PortConfig, TlsInfo, Version};
 use peer_model::record::Hlc;
 use peer_model::spec::PublishedPort;
@@ -34,5 +36,11 @@ fn port_config(port: &PublishedPort) -> PortConfig {
 
 /// Renders the CA certificate. The docker CLI compares each node's `TLSInfo` with the cluster's.
 fn tls_info(trust_root: &str) -> TlsInfo {
-    TlsInfo { trust_root: trust_root.to_owned(), ..TlsInfo::default() }
+    let (subject, public_key) = peer_identity::certs::subject_and_public_key(trust_root).unwrap_or_default();
+    TlsInfo {
+        trust_root: trust_root.to_owned(),
+        cert_issuer_subject: STANDARD.encode(subject),
+        cert_issuer_public_key: STANDARD.encode(public_key),
+        ..TlsInfo::default()
+    }
 }

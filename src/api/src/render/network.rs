@@ -3,7 +3,7 @@
 use super::version;
 use peer_api_types::{
     Ipam, IpamConfig, IpamOptions, Network, NetworkAttachment, NetworkCreateRequest, NetworkDriver, Scope,
-    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp,
+    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp, omit_empty,
 };
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
@@ -25,7 +25,11 @@ pub fn network(view: &NetworkView) -> Network {
         driver: OVERLAY.to_owned(),
         enable_ipv4: spec.enable_ipv4.unwrap_or(true),
         enable_ipv6: spec.enable_ipv6.unwrap_or(false),
-        ipam: Ipam { config: Some(allocated_subnets(view, &spec)), ..Ipam::docker_default() },
+        ipam: Ipam {
+            config: Some(allocated_subnets(view, &spec)),
+            options: spec.ipam.and_then(|ipam| ipam.options).and_then(omit_empty),
+            ..Ipam::docker_default()
+        },
         internal: spec.internal.unwrap_or(false),
         attachable: spec.attachable.unwrap_or(false),
         ingress: view.is_ingress,

@@ -20,6 +20,7 @@ pub fn node(view: &NodeView, trust_root: &str) -> Node {
         created_at: joined.rfc3339(),
         updated_at: view.index.wall().max(joined).rfc3339(),
         spec: NodeSpec {
+            name: view.name.clone(),
             labels: view.spec.labels.clone(),
             role: NodeRole::Manager,
             availability: view.spec.availability.to_api().clone(),
@@ -66,7 +67,7 @@ fn render_description(description: Option<&NodeDescription>, trust_root: &str) -
         },
         engine: EngineDescription {
             engine_version: text(|node| &node.engine_version),
-            labels: Some(engine_labels),
+            labels: api::omit_empty(engine_labels),
             plugins: Some(Vec::new()),
         },
         tls_info: Some(tls_info(trust_root)),

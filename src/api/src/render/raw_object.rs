@@ -7,7 +7,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use std::fmt;
 
-/// The fields of a JSON object in their original order, with unparsed values.
+/// The fields of a JSON object in their original order, with unparsed values. As in Docker, a key
+/// matches in any case unless the exact spelling is present.
 #[derive(Debug, Clone, Default)]
 pub struct RawObject(Vec<(String, Box<RawValue>)>);
 
@@ -20,7 +21,12 @@ impl RawObject {
     /// Returns the JSON text of a field, or `None` if it is absent or null. Docker treats both the
     /// same.
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.0.iter().find(|(name, _)| name == key).map(|(_, raw)| raw.get()).filter(|text| *text != "null")
+        self.0.get(self.position(key)?).map(|(_, raw)| raw.get()).filter(|text| *text != "null")
+    }
+
+    fn position(&self, key: &str) -> Option<usize> {
+        let exact = self.0.iter().position(|(name, _)| name == key);
+        exact.or_else(|| self.0.iter().position(|(name, _)| name.eq_ignore_ascii_case(key)))
     }
 
     /// Returns a field as an object, or `None` if it is not one.
@@ -33,8 +39,8 @@ impl RawObject {
         let Ok(raw) = serde_json::value::to_raw_value(value) else {
             return;
         };
-        match self.0.iter_mut().find(|(name, _)| name == key) {
-            Some((_, old)) => *old = raw,
+        match self.position(key).and_then(|index| self.0.get_mut(index)) {
+            Some(field) => *field = (key.to_owned(), raw),
             None => self.0.push((key.to_owned(), raw)),
         }
     }
@@ -48,7 +54,7 @@ impl RawObject {
 
     /// Removes a field and returns its JSON text.
     pub fn take(&mut self, key: &str) -> Option<String> {
-        let index = self.0.iter().position(|(name, _)| name == key)?;
+        let index = self.position(key)?;
         Some(self.0.remove(index).1.get().to_owned())
     }
 

@@ -141,7 +141,7 @@ async fn version_info_and_swarm_commands_work() {
     }
     assert!(server.run("swarm join-token worker").await.contains("PEERTKN-1-secret"));
     assert!(server.run("swarm join-token --rotate -q worker").await.contains("PEERTKN-1-fresh"));
-    assert!(server.run_failing("swarm init").await.contains("already part of the peer cluster"));
+    assert!(server.run_failing("swarm init").await.contains("already part of a swarm"));
     assert!(server.run_failing("swarm leave").await.contains("peer leave"));
     assert!(server.run("swarm ca").await.contains("BEGIN CERTIFICATE"));
     assert!(server.run_failing("swarm ca --rotate").await.contains("cannot be rotated, and nothing was changed"));
@@ -199,8 +199,7 @@ async fn network_commands_work() {
     assert_eq!(server.run("network inspect --format {{.Id}} front").await, id);
     assert_eq!(server.run("network ls -q --filter label=a=c").await, "");
     assert!(server.run_failing("network create -d overlay front").await.contains("already exists"));
-    assert!(server.run_failing("network create -d overlay host").await.contains("predefined"));
-    assert!(server.run_failing("network create -d overlay --ingress other").await.contains("built in"));
+    assert!(server.run_failing("network create -d overlay none").await.contains("predefined"));
     assert_eq!(server.run("network inspect --format {{.Ingress}} ingress").await.trim(), "true");
     assert!(server.run_failing("network connect ingress some-container").await.contains("cannot attach"));
     assert!(server.run_failing("service create -d --network ingress greeter:1").await.contains("publish a port"));

@@ -99,7 +99,7 @@ impl FakeAgent {
                 self.objects.lock().unwrap().retain(|view| view.object.id != id);
                 accept(id.to_string(), Hlc(0))
             }
-            Request::UpdateNode { id, version, availability, labels } => {
+            Request::UpdateNode { id, version, availability, labels, .. } => {
                 let Some(node) = state.nodes.iter_mut().find(|node| node.id == id) else {
                     return Err(RequestError::not_found(ResourceKind::Node, id));
                 };
@@ -120,8 +120,9 @@ impl FakeAgent {
                 state.cluster.join_secret = secret;
                 accept(String::new(), Hlc(0))
             }
-            Request::SetTaskHistoryLimit { tasks } => {
-                state.cluster.task_history = tasks;
+            Request::UpdateSwarm { settings, join_secret, .. } => {
+                state.cluster.swarm_settings = Some(settings);
+                state.cluster.join_secret = join_secret.unwrap_or_else(|| state.cluster.join_secret.clone());
                 accept(String::new(), Hlc(0))
             }
             Request::SetNetworkSettings(settings) => {
@@ -133,6 +134,8 @@ impl FakeAgent {
             | Request::UpdateVolumes { .. }
             | Request::Rebalance { .. }
             | Request::SetRebalancePolicy(_)
+            | Request::CreateIngress { .. }
+            | Request::RemoveIngress
             | Request::Leave
             | Request::Recover
             | Request::Stop => accept(String::new(), Hlc(0)),

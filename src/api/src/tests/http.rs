@@ -298,7 +298,7 @@ async fn node_can_be_updated_and_removed_but_not_demoted() {
     let path = format!("/v1.41/nodes/node2/update?version={}", index.0);
     let drain = r#"{"Labels":{"zone":"a"},"Role":"manager","Availability":"drain"}"#;
     assert_eq!(server.call("POST", &path, drain).await.status, StatusCode::OK);
-    let CoreRequest::UpdateNode { id, version, availability, labels } = server.agent.last_request() else {
+    let CoreRequest::UpdateNode { id, version, availability, labels, .. } = server.agent.last_request() else {
         panic!("an update")
     };
     assert_eq!((id, version, availability), (views::node_id(2), Some(index), Some(Availability::Drain)));
@@ -346,16 +346,19 @@ async fn swarm_endpoints_work_or_suggest_alternative() {
     assert_eq!(server.agent.last_request(), CoreRequest::Leave);
     let rotate = "/swarm/update?rotateWorkerToken=true&rotateManagerToken=false&version=1";
     assert_eq!(server.call("POST", rotate, "{}").await.status, StatusCode::OK);
-    assert_eq!(server.agent.last_request(), CoreRequest::RotateToken { secret: "fresh".to_owned() });
     assert_eq!(server.get("/swarm").await.json()["JoinTokens"]["Manager"], "PEERTKN-1-fresh");
     let mut spec = server.get("/swarm").await.json()["Spec"].clone();
     spec["Orchestration"]["TaskHistoryRetentionLimit"] = 3.into();
     assert_eq!(server.call("POST", "/swarm/update?version=1", spec.to_string()).await.status, StatusCode::OK);
-    assert_eq!(server.agent.last_request(), CoreRequest::SetTaskHistoryLimit { tasks: 2 });
+    assert!(matches!(server.agent.last_request(), CoreRequest::UpdateSwarm { task_history: 2, .. }));
     assert_eq!(server.get("/swarm").await.json()["Spec"], spec);
     spec["Dispatcher"]["HeartbeatPeriod"] = 7.into();
-    let refused = server.call("POST", "/swarm/update?version=1", spec.to_string()).await;
-    assert!(refused.message().contains("--dispatcher-heartbeat"), "{}", refused.message());
+    let tuned = server.call("POST", "/swarm/update?version=1", spec.to_string()).await.json();
+    assert_eq!(tuned["PeerWarnings"][0]["Field"], "Dispatcher.HeartbeatPeriod");
+    assert_eq!(
+        server.get("/info").await.json()["Warnings"][0],
+        format!("WARNING: {}", tuned["Warnings"][0].as_str().unwrap())
+    );
     server.stop().await;
 }
 

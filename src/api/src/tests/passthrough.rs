@@ -162,7 +162,10 @@ async fn standalone_container_requires_attachable_network() {
     }
     for (body, expected) in [
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Driver":"foo"}}"#, "IPAM.Driver"),
-        (r#"{"Name":"a","Driver":"overlay","Options":{"encrypted":"","mtu":1400}}"#, "values are strings"),
+        (
+            r#"{"Name":"a","Driver":"overlay","Options":{"encrypted":"","mtu":1400}}"#,
+            "Options: the value has the wrong JSON type",
+        ),
     ] {
         assert!(post("/v1.41/networks/create", body).await.message().contains(expected), "{expected}");
     }
@@ -179,7 +182,7 @@ async fn standalone_container_requires_attachable_network() {
 async fn unreachable_engine_fails_only_engine_paths() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(Some(dir.path().join("missing.sock"))).await;
-    assert_eq!(server.get("/_ping").await.headers["api-version"], "1.50");
+    assert_eq!(server.get("/_ping").await.headers["api-version"], "1.41");
     let images = server.get("/images/json").await;
     assert_eq!(images.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(images.message().contains("is not responding"));

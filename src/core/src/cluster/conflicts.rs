@@ -82,6 +82,9 @@ pub fn describe(record: &Record, store: &Store) -> String {
             format!("service {}", spec.map_or_else(|| id.to_string(), |spec| spec.name))
         }
         (Key::Object(kind, id), _) => format!("{} {id}", kind.as_str()),
+        (Key::SwarmSettings, _) => "the cluster's settings".to_owned(),
+        (Key::IngressNetwork, _) => "the ingress network".to_owned(),
+        (Key::NodeName(node), _) => format!("the name of node {}", store.hostname(*node)),
         (Key::NodeSpec(node), _) => format!("node {}", store.hostname(*node)),
         (Key::Cluster, _) => "the join token".to_owned(),
         (Key::TaskHistoryLimit, _) => "the task history limit".to_owned(),

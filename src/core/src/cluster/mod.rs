@@ -19,6 +19,7 @@ use peer_lease::Lease;
 use peer_membership::HeartbeatPeers;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::network::NetworkSpec;
 use peer_model::node::Liveness;
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Record, Term, Value};
@@ -109,6 +110,10 @@ impl ClusterState {
         }
         AllocatorInput {
             ingress: ObjectId::ingress(self.id),
+            ingress_subnet: self
+                .store
+                .custom_ingress()
+                .and_then(|ingress| NetworkSpec::parse(&ingress.spec_json).ok()?.subnet),
             settings: self.store.network_settings(),
             networks: self.store.objects(ObjectKind::Network).collect(),
             subnets: self.store.subnets().map(|subnet| (subnet.network, subnet)).collect(),

@@ -4,8 +4,9 @@ use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use peer_model::node::{NodeDescription, NodeSpec};
+use peer_model::object::Object;
 use peer_model::rebalance::{Moves, RebalancePolicy};
-use peer_model::record::{Key, RevisionId, Term, Value};
+use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
 use peer_model::service::Service;
 use peer_model::task::Task;
 use peer_model::time::WallTime;
@@ -57,9 +58,37 @@ pub trait StoreExt {
 
     /// Returns the rebalancing policy, or the default if there is no record.
     fn rebalance_policy(&self) -> RebalancePolicy;
+
+    /// Returns the name in a node's Docker spec, or `""`.
+    fn node_name(&self, node: NodeId) -> &str;
+
+    /// Returns the version of Docker's `/swarm`, which covers its settings and the join token.
+    fn swarm_index(&self) -> Hlc;
+
+    /// Returns the network that has replaced the built-in ingress network.
+    fn custom_ingress(&self) -> Option<&Object>;
+
+    /// Returns true if the ingress network was removed and not created again.
+    fn is_ingress_removed(&self) -> bool;
 }
 
 impl StoreExt for Store {
+    fn node_name(&self, node: NodeId) -> &str {
+        if let Some(Value::NodeName(name)) = self.get(&Key::NodeName(node)) { name } else { "" }
+    }
+
+    fn swarm_index(&self) -> Hlc {
+        self.index(&Key::Cluster).max(self.index(&Key::SwarmSettings)).unwrap_or_default()
+    }
+
+    fn custom_ingress(&self) -> Option<&Object> {
+        if let Value::IngressNetwork(network) = self.get(&Key::IngressNetwork)? { network.as_ref() } else { None }
+    }
+
+    fn is_ingress_removed(&self) -> bool {
+        matches!(self.get(&Key::IngressNetwork), Some(Value::IngressNetwork(None)))
+    }
+
     fn moves(&self, service: ServiceId) -> Option<&Moves> {
         if let Value::Rebalance(rebalance) = self.get(&Key::Rebalance(service))? {
             Some(&rebalance.moves)

@@ -152,6 +152,7 @@ impl EventRecorder {
                 }
                 Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => Vec::new(),
                 Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => Vec::new(),
+                Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => Vec::new(),
             };
             if is_new {
                 events.into_iter().for_each(|event| self.push(event.build(now.wall)));

@@ -392,7 +392,7 @@ impl<'a> Query<'a> {
         store.objects(kind).map(view).collect()
     }
 
-    /// Returns all cluster networks. The ingress network comes first.
+    /// Returns all cluster networks. The ingress network comes first, unless it was removed.
     pub fn networks(&self) -> Vec<NetworkView> {
         let (store, input) = (&self.cluster.store, self.cluster.allocator_input());
         let subnet_of = |object: &Object| {
@@ -413,7 +413,7 @@ impl<'a> Query<'a> {
             }
         };
         let created = self.created();
-        let ingress = Object {
+        let built_in = Object {
             id: input.ingress,
             kind: ObjectKind::Network,
             name: INGRESS_NETWORK.to_owned(),
@@ -423,7 +423,8 @@ impl<'a> Query<'a> {
             created,
             updated: created,
         };
-        [&ingress].into_iter().chain(store.objects(ObjectKind::Network)).map(view).collect()
+        let ingress = (!store.is_ingress_removed()).then(|| store.custom_ingress().unwrap_or(&built_in));
+        ingress.into_iter().chain(store.objects(ObjectKind::Network)).map(view).collect()
     }
 
     fn created(&self) -> WallTime {
@@ -474,6 +475,7 @@ impl<'a> Query<'a> {
             id,
             description: self.cluster.store.description(id).cloned(),
             spec: self.cluster.store.node_spec(id),
+            name: self.cluster.store.node_name(id).to_owned(),
             index: self.cluster.store.index(&Key::NodeSpec(id)).unwrap_or_default(),
             liveness: liveness_by_node.get(&id).copied().unwrap_or(Liveness::Down),
             last_seen: last_seen.get(&id).copied(),
@@ -557,7 +559,11 @@ impl<'a> Query<'a> {
             created,
             join_secret,
             metrics_salt: self.metrics_salt(),
-            index: self.cluster.store.index(&Key::Cluster).unwrap_or_default(),
+            index: self.cluster.store.swarm_index(),
+            swarm_settings: match self.cluster.store.get(&Key::SwarmSettings) {
+                Some(Value::SwarmSettings(settings)) => Some(settings.clone()),
+                _ => None,
+            },
             voters: voter_set.voters.iter().copied().collect(),
             voter_set_epoch: voter_set.id.epoch,
             leader,

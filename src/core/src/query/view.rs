@@ -6,7 +6,7 @@ use peer_model::network::{Addresses, Ipv4Net, NetworkSettings, NetworkSupport, S
 use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::object::Object;
 use peer_model::rebalance::RebalancePolicy;
-use peer_model::record::{Hlc, RevisionId, Term};
+use peer_model::record::{Hlc, RevisionId, SwarmSettings, Term};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
@@ -121,6 +121,8 @@ pub struct NodeView {
     pub description: Option<NodeDescription>,
     /// The settings made by operators.
     pub spec: NodeSpec,
+    /// The name in Docker's spec of the node, or `""`.
+    pub name: String,
     /// Docker's `Version.Index`, which is the version of the node's spec.
     pub index: Hlc,
     /// The node's state according to the local failure detector.
@@ -232,6 +234,8 @@ pub struct ClusterView {
     pub metrics_salt: Option<String>,
     /// Docker's `Version.Index` of the cluster's settings.
     pub index: Hlc,
+    /// The settings of Docker's `/swarm`. `None` until an operator changes them.
+    pub swarm_settings: Option<SwarmSettings>,
     /// The current voters.
     pub voters: Vec<NodeId>,
     /// The epoch of the voter set. Only `peer cluster recover` increases it.

@@ -80,14 +80,19 @@ pub fn validate(
             }
             objects::remove(object, users)?
         }
-        Request::UpdateNode { id, version, availability, labels } => {
+        Request::UpdateNode { id, version, availability, labels, name } => {
             nodes::update(id, version, availability, labels, cluster)?
+                .with(nodes::rename(id, name, cluster), Vec::new())
         }
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
         Request::Leave => nodes::leave(cluster)?,
         Request::RotateToken { secret } => nodes::rotate_token(secret, cluster)?,
         Request::RotateMetricsToken { salt } => nodes::rotate_metrics_token(salt, cluster),
-        Request::SetTaskHistoryLimit { tasks } => nodes::set_task_history_limit(tasks, cluster)?,
+        Request::UpdateSwarm { version, settings, task_history, join_secret } => {
+            nodes::update_swarm(version, settings, task_history, join_secret, cluster)?
+        }
+        Request::CreateIngress { spec_json } => networks::create_ingress(spec_json, cluster, now)?,
+        Request::RemoveIngress => networks::remove_ingress(cluster)?,
         Request::SetNetworkSettings(settings) => networks::set_settings(settings, cluster)?,
         Request::UpdateVolumes { volumes, change } => placement::update_volumes(volumes, change, cluster)?,
         Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,

@@ -3,9 +3,12 @@
 use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
+use peer_model::ids::ObjectId;
 use peer_model::network::{NetworkSettings, NetworkSpec, NetworkSupport};
-use peer_model::object::Object;
+use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Key, Value};
+use peer_model::spec::PublishMode;
+use peer_model::time::Now;
 use peer_network::allocator::{SubnetError, SubnetPlan};
 
 /// Checks that the leader can give a new network its subnet. Returns a warning if some nodes will
@@ -52,4 +55,33 @@ pub fn set_settings(settings: NetworkSettings, cluster: &ClusterState) -> Result
     settings.validate().map_err(SubnetError::from)?;
     let changes = vec![(Key::NetworkSettings, Some(Value::NetworkSettings(settings)))];
     Ok(ValidatedWrite::new(cluster.id, Key::NetworkSettings, changes))
+}
+
+/// Validates a new ingress network. It has the same id as the previous one.
+pub fn create_ingress(spec_json: String, cluster: &ClusterState, now: Now) -> Result<ValidatedWrite, RequestError> {
+    let (id, kind) = (ObjectId::ingress(cluster.id), ObjectKind::Network);
+    if !cluster.store.is_ingress_removed() {
+        return Err(RequestError::IngressExists { id });
+    }
+    let meta = parse_object_meta(&spec_json)?;
+    if let Some(subnet) = NetworkSpec::parse(&spec_json).map_err(SubnetError::from)?.subnet {
+        SubnetPlan::new(&cluster.allocator_input()).check_for_ingress(subnet)?;
+    }
+    let (name, labels, created) = (meta.name, meta.labels, now.wall);
+    let network = Object { id, kind, name, labels, spec_json, data: Vec::new(), created, updated: created };
+    Ok(write_ingress(Some(network), cluster))
+}
+
+/// Validates the removal of the ingress network. Its subnet stays allocated.
+pub fn remove_ingress(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+    let mut services = cluster.store.services();
+    match services.find(|service| service.ports.iter().any(|port| port.mode == PublishMode::Ingress)) {
+        Some(service) => Err(RequestError::IngressInUse { service: service.name.clone(), id: service.id }),
+        None => Ok(write_ingress(None, cluster)),
+    }
+}
+
+fn write_ingress(network: Option<Object>, cluster: &ClusterState) -> ValidatedWrite {
+    let changes = vec![(Key::IngressNetwork, Some(Value::IngressNetwork(network)))];
+    ValidatedWrite::new(ObjectId::ingress(cluster.id), Key::IngressNetwork, changes)
 }

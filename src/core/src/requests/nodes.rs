@@ -1,12 +1,12 @@
 //! Validation of the requests that change nodes or the settings of the cluster.
 
-use super::write::{Action, ValidatedWrite};
+use super::write::{Action, Changes, ValidatedWrite};
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind};
 use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::node::{Availability, Liveness, NodeSpec};
-use peer_model::record::{ClusterSettings, Hlc, Key, Value};
+use peer_model::record::{ClusterSettings, Hlc, Key, SwarmSettings, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Validates a change of a node's availability or labels.
@@ -29,6 +29,12 @@ pub fn update(
         ..old
     };
     Ok(ValidatedWrite::new(id, key.clone(), vec![(key, Some(Value::NodeSpec(node_spec)))]))
+}
+
+/// Returns the change of a node's name, if it differs from the current one.
+pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Changes {
+    let changed = name.filter(|name| name != cluster.store.node_name(id));
+    changed.map(|name| (Key::NodeName(id), Some(Value::NodeName(name)))).into_iter().collect()
 }
 
 /// Validates the removal of a node.
@@ -102,15 +108,26 @@ pub fn rotate_metrics_token(salt: String, cluster: &ClusterState) -> ValidatedWr
     ValidatedWrite::new(cluster.id, Key::MetricsSalt, vec![(Key::MetricsSalt, Some(Value::MetricsSalt(salt)))])
 }
 
-/// Validates a new length of the task history.
-pub fn set_task_history_limit(tasks: usize, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let limit = u32::try_from(tasks).ok().filter(|_| tasks <= limits::MAX_TASK_HISTORY);
-    let limit = limit.ok_or(RequestError::TaskHistoryTooLong)?;
-    Ok(ValidatedWrite::new(
-        cluster.id,
-        Key::TaskHistoryLimit,
-        vec![(Key::TaskHistoryLimit, Some(Value::TaskHistoryLimit(limit)))],
-    ))
+/// Validates a change of the settings of Docker's `/swarm`.
+pub fn update_swarm(
+    version: Option<Hlc>,
+    settings: SwarmSettings,
+    task_history: usize,
+    join_secret: Option<String>,
+    cluster: &ClusterState,
+) -> Result<ValidatedWrite, RequestError> {
+    if version.is_some_and(|version| version != cluster.store.swarm_index()) {
+        return Err(RequestError::OutOfSequence);
+    }
+    let mut changes = vec![(Key::SwarmSettings, Some(Value::SwarmSettings(settings)))];
+    let task_history = task_history.min(limits::MAX_TASK_HISTORY);
+    if task_history != cluster.store.task_history() {
+        changes.push((Key::TaskHistoryLimit, Some(Value::TaskHistoryLimit(task_history as u32))));
+    }
+    if let Some(secret) = join_secret {
+        changes.extend(rotate_token(secret, cluster)?.changes);
+    }
+    Ok(ValidatedWrite::new(cluster.id, Key::SwarmSettings, changes))
 }
 
 /// Checks that the quorum is lost, and selects new voters from the live nodes.

@@ -1,6 +1,6 @@
 //! Validation and automatic assignment of published ports.
 
-use crate::cluster::{Members, SpecCache};
+use crate::cluster::{Members, SpecCache, StoreExt};
 use crate::io::RequestError;
 use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_CLUSTER_PORTS;
@@ -37,6 +37,9 @@ pub fn assign_ports(
     let mut ports = requested.to_vec();
     if ports.is_empty() {
         return Ok(ports);
+    }
+    if store.is_ingress_removed() && ports.iter().any(|port| port.mode == PublishMode::Ingress) {
+        return Err(RequestError::NoIngress);
     }
     let agent_addrs = members.liveness().into_keys().filter_map(|node| members.address(node));
     let agent_ports: BTreeSet<u16> = agent_addrs.map(|addr| addr.port()).collect();

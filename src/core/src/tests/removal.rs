@@ -119,7 +119,7 @@ fn voter_removal_fails_with_two_voters_and_succeeds_with_one() {
 fn rejection_as_removed_does_not_acknowledge_write() {
     let mut node = SingleNode::new_leader();
     let labels = Some(BTreeMap::from([("a".to_owned(), "b".to_owned())]));
-    node.request(Request::UpdateNode { id: ME, version: None, availability: None, labels }).unwrap();
+    node.request(Request::UpdateNode { id: ME, version: None, availability: None, labels, name: None }).unwrap();
     let others = [NodeId::from_u128(2), NodeId::from_u128(3)];
     set_voters(&mut node, &[ME, others[0], others[1]], 0);
     node.create(7);

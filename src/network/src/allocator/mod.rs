@@ -33,6 +33,8 @@ use std::net::{IpAddr, Ipv4Addr};
 pub struct AllocatorInput<'a> {
     /// The id of the ingress network.
     pub ingress: ObjectId,
+    /// The subnet that the operator chose for the ingress network.
+    pub ingress_subnet: Option<Ipv4Net>,
     /// The cluster's settings.
     pub settings: NetworkSettings,
     /// The networks that operators have created.

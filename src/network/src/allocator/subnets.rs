@@ -107,7 +107,7 @@ impl<'a> SubnetPlan<'a> {
         // The search starts at a position that depends on the id. Two leaders then choose different
         // subnets for different networks, and a recreated network gets its subnet back.
         let len = self.input.settings.subnet_prefix_len;
-        let candidates = self.input.settings.address_pools.iter().flat_map(|pool| parts(*pool, len, network.as_u128()));
+        let candidates = self.input.settings.search_ranges().flat_map(|pool| parts(pool, len, network.as_u128()));
         self.first_free(network, candidates).ok_or(SubnetError::PoolsExhausted)
     }
 
@@ -117,13 +117,24 @@ impl<'a> SubnetPlan<'a> {
         let (settings, ingress) = (&self.input.settings, self.input.ingress);
         let current = self.input.subnets.get(&ingress).map(|subnet| subnet.prefix);
         let in_pool = current.filter(|prefix| settings.address_pools.iter().any(|pool| pool.contains(prefix)));
-        let candidates = settings.address_pools.iter().flat_map(|pool| {
+        let candidates = settings.search_ranges().flat_map(|pool| {
             let share = (pool.prefix_len() + INGRESS_SHARE_BITS).min(settings.subnet_prefix_len);
-            parts(*pool, share.max(INGRESS_PREFIX_LEN), 0)
+            parts(pool, share.max(INGRESS_PREFIX_LEN), 0)
         });
-        let usable = in_pool.filter(|prefix| self.check(*prefix).is_ok());
+        let usable = self.input.ingress_subnet.into_iter().chain(in_pool).find(|prefix| self.check(*prefix).is_ok());
         let fallback = || current.filter(|prefix| self.overlapping_network(*prefix).is_none());
         usable.or_else(|| self.first_free(ingress, candidates)).or_else(fallback)
+    }
+
+    /// Checks that the ingress network can move to `requested`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another network or a node uses these addresses.
+    pub fn check_for_ingress(mut self, requested: Ipv4Net) -> Result<(), SubnetError> {
+        let ingress = self.input.ingress;
+        self.taken.retain(|_, network| *network != ingress);
+        self.check(requested)
     }
 
     fn first_free(&self, network: ObjectId, mut candidates: impl Iterator<Item = Ipv4Net>) -> Option<Ipv4Net> {

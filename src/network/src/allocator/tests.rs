@@ -62,7 +62,16 @@ impl Records {
         let node = |network| NodeInput { hostname: "db1", address, network: Some(network), attachments: None };
         let nodes = self.nodes.iter().map(|(id, network)| (*id, node(network))).collect();
         let (settings, networks) = (self.settings.clone(), self.networks.iter().collect());
-        let input = AllocatorInput { ingress: INGRESS, settings, networks, subnets, nodes, blocks, virtual_ips };
+        let input = AllocatorInput {
+            ingress: INGRESS,
+            ingress_subnet: None,
+            settings,
+            networks,
+            subnets,
+            nodes,
+            blocks,
+            virtual_ips,
+        };
         let needs =
             ServiceNeeds { networks: self.attached.clone(), needs_virtual_ips: true, publishes: self.publishes };
         let planned = self.tasks.iter().map(|(task, node)| PlannedTask {
