@@ -120,7 +120,6 @@ fn docker_prefix(error: &RequestError) -> &'static str {
     match error {
         RequestError::OutOfSequence => "rpc error: code = Unknown desc = ",
         RequestError::ObjectInUse { .. } => "rpc error: code = InvalidArgument desc = ",
-        RequestError::IngressExists { .. } => "rpc error: code = AlreadyExists desc = ",
         RequestError::IngressInUse { .. } | RequestError::NoIngress => FAILED_PRECONDITION,
         RequestError::AlreadyExists(resource) => match resource.kind {
             ResourceKind::Service => "name conflicts with an existing object: ",

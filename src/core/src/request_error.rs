@@ -1,7 +1,7 @@
 //! The reasons why the core rejects an operator's request.
 
 use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
-use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::ids::PublicId;
 use peer_model::limits;
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
@@ -45,7 +45,7 @@ pub enum RequestError {
         /// The name in the spec.
         name: String,
         /// The id in the spec.
-        id: ObjectId,
+        id: PublicId,
     },
     /// Another service publishes the port.
     #[error("{PORTS_FIELD}: port '{port}' is already in use by service '{service}' ({id}) as {}", port_kind(*.mode))]
@@ -55,7 +55,7 @@ pub enum RequestError {
         /// The name of the other service.
         service: String,
         /// The id of the other service.
-        id: ServiceId,
+        id: PublicId,
         /// How the other service publishes the port.
         mode: PublishMode,
     },
@@ -135,11 +135,8 @@ pub enum RequestError {
         hostname: String,
     },
     /// The cluster already has an ingress network.
-    #[error("ingress network ({id}) is already present: remove it first")]
-    IngressExists {
-        /// The id of that network.
-        id: ObjectId,
-    },
+    #[error("the cluster already has an ingress network: remove it first")]
+    IngressExists,
     /// The ingress network cannot be removed because a service publishes a port through it.
     #[error(
         "ingress network cannot be removed because service {id} depends on it: remove the ports of {service} first"
@@ -148,7 +145,7 @@ pub enum RequestError {
         /// The name of one of the services.
         service: String,
         /// The id of that service.
-        id: ServiceId,
+        id: PublicId,
     },
     /// A service publishes an ingress port, but the ingress network was removed.
     #[error(
@@ -244,7 +241,7 @@ impl RequestError {
             Self::OutOfSequence => ErrorCode::OutOfSequence,
             Self::ReferenceNotFound { .. } => ErrorCode::ReferenceNotFound,
             Self::PortInUse { .. } => ErrorCode::PortInUse,
-            Self::NoFreePort | Self::IngressExists { .. } | Self::VolumeHeld { .. } => ErrorCode::Conflict,
+            Self::NoFreePort | Self::IngressExists | Self::VolumeHeld { .. } => ErrorCode::Conflict,
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)

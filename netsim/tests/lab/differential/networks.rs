@@ -108,7 +108,7 @@ pub fn ingress(pair: &mut Pair) {
     pair.delete("/networks/ingress");
     pair.wait_for("/networks/ingress", |network| network["message"].is_string());
     pair.post("/services/create", published);
-    pair.tolerate("ingress-network", "/Id").post(CREATE, custom);
+    pair.post(CREATE, custom);
     pair.wait_for("/networks/edge", |network| network["IPAM"]["Config"][0]["Gateway"] == "10.11.0.1");
-    list(pair.tolerate("ingress-network", "/0/Id"), r#"{"scope":["swarm"]}"#);
+    list(pair, r#"{"scope":["swarm"]}"#);
 }

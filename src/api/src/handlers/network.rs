@@ -94,14 +94,14 @@ async fn removal_error(api: &Api, view: &NetworkView, error: RequestError) -> Ap
         RequestError::ObjectInUse { services, .. } => {
             let all = api.backend.snapshot(SnapshotScope::SERVICES).await.map(|all| all.services).unwrap_or_default();
             let first = all.iter().find(|view| services.contains(&view.service.name));
-            first.map_or_else(|| "service".to_owned(), |view| format!("service {}", view.service.id))
+            first.map_or_else(|| "service".to_owned(), |view| format!("service {}", view.service.public_id()))
         }
         // Swarm represents a standalone container as a task.
         RequestError::NetworkInUse { container, .. } => format!("task {container}"),
         _ => return error.into(),
     };
     ApiError::from(error)
-        .after_swarm_text(&format!("{FAILED_PRECONDITION}network {} is in use by {user}", view.object.id))
+        .after_swarm_text(&format!("{FAILED_PRECONDITION}network {} is in use by {user}", view.object.public_id()))
 }
 
 /// Removes the engine's unused networks, and then the cluster's.
@@ -181,7 +181,7 @@ async fn networks(api: &Api) -> Result<Vec<NetworkView>, ApiError> {
 /// Looks up a cluster network. Returns `None` if the engine must handle `reference` instead.
 async fn find(api: &Api, reference: &str) -> Result<Option<NetworkView>, ApiError> {
     let cluster_networks = networks(api).await?;
-    let id = |view: &NetworkView| view.object.id.to_string();
+    let id = |view: &NetworkView| view.object.public_id().to_string();
     match lookup::find(&cluster_networks, ResourceKind::Network, reference, id, |view| view.object.name == reference) {
         Ok(view)
             if id(view) != reference && view.object.name != reference && engine_has_network(api, reference).await =>
@@ -246,7 +246,7 @@ async fn list(api: &Api, request: Request) -> ApiResult {
 /// cluster network counts as dangling.
 fn matches(filters: &Filters, view: &NetworkView) -> bool {
     filters.contains("name", &view.object.name)
-        && filters.contains("id", &view.object.id.to_string())
+        && filters.contains("id", &view.object.public_id().to_string())
         && filters.any("driver", |driver| driver == OVERLAY)
         && filters.any("scope", |scope| scope == "swarm")
         && filters.any("type", |kind| kind == "custom")
@@ -359,7 +359,8 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let (name, driver) = (spec.name.as_deref().unwrap_or_default(), spec.driver.as_deref().unwrap_or_default());
     let is_for_cluster = driver == OVERLAY || spec.scope == Some(Scope::Swarm);
     let is_builtin = is_for_cluster && [HOST_NETWORK, "bridge"].contains(&name);
-    if is_builtin || networks(api).await?.iter().any(|view| view.object.name == name) {
+    let existing = networks(api).await?;
+    if is_builtin || existing.iter().any(|view| view.object.name == name) {
         let suffix = if is_for_cluster { "" } else { ": it is a cluster network" };
         let reason = format!("network with name {name} already exists{suffix}");
         let body = ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);
@@ -378,6 +379,11 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
         return Err(ApiError::unsupported_field("ConfigOnly", "not supported for networks of the cluster"));
     }
     let is_ingress = spec.ingress == Some(true);
+    if is_ingress && let Some(view) = existing.iter().find(|view| view.is_ingress) {
+        let id = view.object.public_id();
+        let swarm_text = format!("rpc error: code = AlreadyExists desc = ingress network ({id}) is already present");
+        return Err(ApiError::from(RequestError::IngressExists).after_swarm_text(&swarm_text));
+    }
     if PREDEFINED.contains(&name) && !(is_ingress && name == INGRESS_NETWORK) {
         let reason = format!("operation is not permitted on predefined {name} network");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
@@ -428,12 +434,12 @@ pub async fn resolve_network_ids(api: &Api, spec_json: String) -> Result<String,
         let target: Option<String> = network.get("Target").and_then(|text| serde_json::from_str(text).ok());
         let Some(target) = target else { continue };
         let by_name = cluster_networks.iter().find(|view| view.object.name == target);
-        match by_name.or_else(|| cluster_networks.iter().find(|view| view.object.id.to_string() == target)) {
+        match by_name.or_else(|| cluster_networks.iter().find(|view| view.object.public_id().to_string() == target)) {
             Some(view) if view.is_ingress => {
                 let reason = "a service cannot be explicitly attached to the ingress network: publish a port instead";
                 return Err(ApiError::invalid_field("TaskTemplate.Networks", reason));
             }
-            Some(view) => network.set("Target", &view.object.id.to_string()),
+            Some(view) => network.set("Target", &view.object.public_id().to_string()),
             // The core rejects an unknown network when it validates the spec.
             None => {}
         }

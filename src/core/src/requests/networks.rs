@@ -57,11 +57,11 @@ pub fn set_settings(settings: NetworkSettings, cluster: &ClusterState) -> Result
     Ok(ValidatedWrite::new(cluster.id, Key::NetworkSettings, changes))
 }
 
-/// Validates a new ingress network. It has the same id as the previous one.
+/// Validates a new ingress network.
 pub fn create_ingress(spec_json: String, cluster: &ClusterState, now: Now) -> Result<ValidatedWrite, RequestError> {
     let (id, kind) = (ObjectId::ingress(cluster.id), ObjectKind::Network);
     if !cluster.store.is_ingress_removed() {
-        return Err(RequestError::IngressExists { id });
+        return Err(RequestError::IngressExists);
     }
     let meta = parse_object_meta(&spec_json)?;
     if let Some(subnet) = NetworkSpec::parse(&spec_json).map_err(SubnetError::from)?.subnet {
@@ -69,19 +69,20 @@ pub fn create_ingress(spec_json: String, cluster: &ClusterState, now: Now) -> Re
     }
     let (name, labels, created) = (meta.name, meta.labels, now.wall);
     let network = Object { id, kind, name, labels, spec_json, data: Vec::new(), created, updated: created };
-    Ok(write_ingress(Some(network), cluster))
+    Ok(write_ingress(Some(network)))
 }
 
 /// Validates the removal of the ingress network. Its subnet stays allocated.
 pub fn remove_ingress(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     let mut services = cluster.store.services();
     match services.find(|service| service.ports.iter().any(|port| port.mode == PublishMode::Ingress)) {
-        Some(service) => Err(RequestError::IngressInUse { service: service.name.clone(), id: service.id }),
-        None => Ok(write_ingress(None, cluster)),
+        Some(service) => Err(RequestError::IngressInUse { service: service.name.clone(), id: service.public_id() }),
+        None => Ok(write_ingress(None)),
     }
 }
 
-fn write_ingress(network: Option<Object>, cluster: &ClusterState) -> ValidatedWrite {
+fn write_ingress(network: Option<Object>) -> ValidatedWrite {
+    let id = network.as_ref().map(|network| network.public_id().to_string()).unwrap_or_default();
     let changes = vec![(Key::IngressNetwork, Some(Value::IngressNetwork(network)))];
-    ValidatedWrite::new(ObjectId::ingress(cluster.id), Key::IngressNetwork, changes)
+    ValidatedWrite::new(id, Key::IngressNetwork, changes)
 }
