@@ -19,6 +19,10 @@ Examples:
   peer events --since 10m --until 0s           stored events of the last ten minutes
   peer events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'";
 
+/// The filter keys that have an effect. Like Docker's, the API ignores all others.
+const FILTERS: &str =
+    "config, container, daemon, event, image, label, network, node, plugin, scope, secret, service, type, volume";
+
 /// Maximum size of one event. Engine events can be large because they include all labels.
 const MAX_LINE_BYTES: usize = 2 * 1024 * 1024;
 
@@ -45,6 +49,9 @@ pub struct EventsArgs {
 
 /// Runs `peer events`.
 pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    if let Some((key, _)) = args.filter.iter().find(|(key, _)| !FILTERS.split(", ").any(|known| known == key)) {
+        return Err(CliError::usage(format!("--filter: invalid filter '{key}' (supported filters: {FILTERS})")));
+    }
     let filters = encode_filters(&args.filter).unwrap_or_default();
     let seconds = |time: Option<Since>| time.map(|time| time.to_unix_seconds(console.now())).unwrap_or_default();
     let (since, until) = (seconds(args.since), seconds(args.until));
@@ -164,6 +171,13 @@ mod tests {
         assert_eq!(out, "service/swarm web\n".repeat(2));
         let (_, out, _) = run_events(args(Some("json"))).await;
         assert_eq!(serde_json::from_str::<Value>(out.lines().next().unwrap()).unwrap(), event());
+    }
+
+    #[tokio::test]
+    async fn unknown_filter_is_rejected() {
+        let filter = vec![("colour".to_owned(), "red".to_owned())];
+        let (result, _, requests) = run_events(EventsArgs { filter, ..args(None) }).await;
+        assert!(result.unwrap_err().to_string().contains("invalid filter 'colour'") && requests.is_empty());
     }
 
     #[tokio::test]

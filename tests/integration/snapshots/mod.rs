@@ -118,7 +118,7 @@ async fn errors_from_agent_match_snapshot() {
         "service create -d --name bad.name! greeter:1",
         "service create -d --name other Greeter:1",
         "service create -d --name other --constraint node.colour=red greeter:1",
-        "service create -d --name other --constraint node.colour==red greeter:1",
+        "service create -d --name other --constraint node:colour==red greeter:1",
         "service create -d --name other --hostname {{.Missing}} greeter:1",
         "service create -d --name other --secret missing greeter:1",
         "service create -d --name other --network missing greeter:1",

@@ -7,7 +7,7 @@ use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, handlers::network, lookup, render};
 use axum::http::StatusCode;
-use peer_api_types::{ErrorBody, ErrorCode, Warning};
+use peer_api_types::{ErrorCode, Warning};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_core::view::ServiceView;
 use peer_identity::random;
@@ -27,7 +27,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
 }
 
 fn matches(filters: &Filters, view: &ServiceView) -> bool {
-    filters.has_prefix("id", &view.service.id.to_string())
+    filters.has_prefix("id", &view.service.public_id().to_string())
         && filters.has_prefix("name", &view.service.name)
         && filters.matches_labels("label", &view.spec.labels)
         && filters.values("mode").is_none_or(|modes| modes.contains(view.spec.mode.as_str()))
@@ -89,9 +89,7 @@ pub fn to_api_error(error: RequestError) -> ApiError {
         SwarmError::Unimplemented => (StatusCode::NOT_IMPLEMENTED, "rpc error: code = Unimplemented desc = "),
         SwarmError::Unknown => (StatusCode::INTERNAL_SERVER_ERROR, "rpc error: code = Unknown desc = "),
     };
-    let detail = error.to_string();
-    let message = format!("{prefix}{text}: {detail}");
-    ApiError::with_body(status, ErrorBody { message, detail: Some(detail), ..*ApiError::from(error).body })
+    ApiError { status, ..ApiError::from(error).after_swarm_text(&format!("{prefix}{text}")) }
 }
 
 /// Handles `POST /services/create`.
@@ -120,7 +118,9 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
     let (id, version) = (view.service.id, Some(query.version("service", view.index)?));
     let (request, warnings) = if rollback {
         // The body only repeats the current spec, so it is ignored.
-        (CoreRequest::RollbackService { id, version, to: None }, Vec::new())
+        let no_previous_spec = || RequestError::NoPreviousSpec { service: view.service.name.clone() };
+        let (to, _) = view.previous.as_ref().ok_or_else(no_previous_spec)?;
+        (CoreRequest::RollbackService { id, version, to: Some(*to) }, Vec::new())
     } else {
         let (spec, warnings) = read_spec(api, call).await?;
         (CoreRequest::UpdateService { id, version, spec_json: spec.to_string(), auth }, warnings)

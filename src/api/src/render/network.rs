@@ -3,7 +3,7 @@
 use super::version;
 use peer_api_types::{
     Ipam, IpamConfig, IpamOptions, Network, NetworkAttachment, NetworkCreateRequest, NetworkDriver, Scope,
-    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp,
+    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp, omit_empty,
 };
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
@@ -18,13 +18,17 @@ pub fn network(view: &NetworkView) -> Network {
     let spec = spec(view);
     Network {
         name: view.object.name.clone(),
-        id: view.object.id.to_string(),
+        id: view.object.public_id().to_string(),
         created: view.object.created.rfc3339(),
         scope: Scope::Swarm,
         driver: OVERLAY.to_owned(),
         enable_ipv4: spec.enable_ipv4.unwrap_or(true),
         enable_ipv6: spec.enable_ipv6.unwrap_or(false),
-        ipam: Ipam { config: Some(allocated_subnets(view, &spec)), ..Ipam::docker_default() },
+        ipam: Ipam {
+            config: Some(allocated_subnets(view, &spec)),
+            options: spec.ipam.and_then(|ipam| ipam.options).and_then(omit_empty),
+            ..Ipam::docker_default()
+        },
         internal: spec.internal.unwrap_or(false),
         attachable: spec.attachable.unwrap_or(false),
         ingress: view.is_ingress,
@@ -81,7 +85,7 @@ fn swarm_network(view: &NetworkView) -> SwarmNetwork {
     };
     let driver = NetworkDriver { name: OVERLAY.to_owned(), options: spec.options.clone().unwrap_or_default() };
     SwarmNetwork {
-        id: view.object.id.to_string(),
+        id: view.object.public_id().to_string(),
         version: version(view.index),
         created_at: view.object.created.rfc3339(),
         updated_at: view.object.updated.rfc3339(),
@@ -116,7 +120,8 @@ impl<'a> NetworkIndex<'a> {
 
     /// Renders a service's `Endpoint.VirtualIPs`.
     pub fn virtual_ips(&self, addresses: &Addresses) -> Vec<VirtualIp> {
-        let render = |(view, addr): (&NetworkView, String)| VirtualIp { network_id: view.object.id.to_string(), addr };
+        let render =
+            |(view, addr): (&NetworkView, String)| VirtualIp { network_id: view.object.public_id().to_string(), addr };
         self.resolve(addresses).into_iter().map(render).collect()
     }
 
@@ -183,14 +188,14 @@ mod tests {
         let mut index = NetworkIndex::new(&networks);
         assert_eq!(
             json!(index.virtual_ips(&addresses)),
-            json!([{ "NetworkID": ingress.to_string(), "Addr": "10.200.0.9/24" },
-                { "NetworkID": front.to_string(), "Addr": "10.200.1.7/24" }])
+            json!([{ "NetworkID": ingress.public(views::NOW).to_string(), "Addr": "10.200.0.9/24" },
+                { "NetworkID": front.public(views::NOW).to_string(), "Addr": "10.200.1.7/24" }])
         );
         let attachments = json!(index.attachments(&addresses));
         assert_eq!(attachments[0]["Network"]["Spec"]["Ingress"], true);
         let (time, default) = (views::NOW.rfc3339(), json!({ "Name": "default" }));
         let network = json!({
-            "ID": front.to_string(), "Version": { "Index": networks[0].index.0 }, "CreatedAt": time, "UpdatedAt": time,
+            "ID": front.public(views::NOW).to_string(), "Version": { "Index": networks[0].index.0 }, "CreatedAt": time, "UpdatedAt": time,
             "Spec": { "Name": "front", "Labels": {}, "DriverConfiguration": { "Name": "overlay" }, "Attachable": true,
                 "IPAMOptions": { "Driver": default }, "Scope": "swarm" },
             "DriverState": { "Name": "overlay" },

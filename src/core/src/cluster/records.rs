@@ -1,11 +1,12 @@
 //! Lookups in the store that several components share.
 
-use peer_model::ids::{NodeId, ObjectId, ServiceId};
+use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId};
 use peer_model::limits;
 use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, VirtualIps};
 use peer_model::node::{NodeDescription, NodeSpec};
+use peer_model::object::Object;
 use peer_model::rebalance::{Moves, RebalancePolicy};
-use peer_model::record::{Key, RevisionId, Term, Value};
+use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
 use peer_model::service::Service;
 use peer_model::task::Task;
 use peer_model::time::WallTime;
@@ -32,6 +33,10 @@ pub trait StoreExt {
     /// else the operator's choice.
     fn effective_revision(&self, service: &Service) -> RevisionId;
 
+    /// Returns the public id of a task's service. A task that outlives its service keeps that
+    /// service's id, even if a new service has the same name.
+    fn public_service_id(&self, task: &Task) -> PublicId;
+
     /// Returns when the lease was acquired in `term`. A new leader first rewrites the unchanged
     /// voter set, so that record's timestamp gives the time. Returns `None` if a later change of
     /// the voter set has overwritten the record.
@@ -57,9 +62,37 @@ pub trait StoreExt {
 
     /// Returns the rebalancing policy, or the default if there is no record.
     fn rebalance_policy(&self) -> RebalancePolicy;
+
+    /// Returns the name in a node's Docker spec, or `""`.
+    fn node_name(&self, node: NodeId) -> &str;
+
+    /// Returns the version of Docker's `/swarm`, which covers its settings and the join token.
+    fn swarm_index(&self) -> Hlc;
+
+    /// Returns the network that has replaced the built-in ingress network.
+    fn custom_ingress(&self) -> Option<&Object>;
+
+    /// Returns true if the ingress network was removed and not created again.
+    fn is_ingress_removed(&self) -> bool;
 }
 
 impl StoreExt for Store {
+    fn node_name(&self, node: NodeId) -> &str {
+        if let Some(Value::NodeName(name)) = self.get(&Key::NodeName(node)) { name } else { "" }
+    }
+
+    fn swarm_index(&self) -> Hlc {
+        self.index(&Key::Cluster).max(self.index(&Key::SwarmSettings)).unwrap_or_default()
+    }
+
+    fn custom_ingress(&self) -> Option<&Object> {
+        if let Value::IngressNetwork(network) = self.get(&Key::IngressNetwork)? { network.as_ref() } else { None }
+    }
+
+    fn is_ingress_removed(&self) -> bool {
+        matches!(self.get(&Key::IngressNetwork), Some(Value::IngressNetwork(None)))
+    }
+
     fn moves(&self, service: ServiceId) -> Option<&Moves> {
         if let Value::Rebalance(rebalance) = self.get(&Key::Rebalance(service))? {
             Some(&rebalance.moves)
@@ -134,6 +167,14 @@ impl StoreExt for Store {
         // Another node may have deleted the rollback target. See `pause_if_rollback_target_missing`
         // in `peer-orchestrator`.
         target.filter(|target| self.revision(service.id, *target).is_some()).unwrap_or(service.current)
+    }
+
+    fn public_service_id(&self, task: &Task) -> PublicId {
+        // A live task can run a revision of a concurrent creation that lost.
+        let owns = |service: &&Service| task.desired.is_live() || !service.is_revision_of_predecessor(task.revision);
+        let of_revision = || Some(self.revision(task.service, task.revision)?.service_public_id);
+        let known = self.service(task.service).filter(owns).map(Service::public_id).or_else(of_revision);
+        known.unwrap_or_else(|| task.service.public(WallTime(0)))
     }
 
     fn lease_acquired_at(&self, term: Term) -> Option<WallTime> {
