@@ -2,7 +2,7 @@
 //!
 //! Without these tables, clap would suggest an unrelated flag with a similar name. A test checks
 //! that every flag that the Docker compatibility documentation lists as refused is rejected by
-//! name. `--isolation` is a regular flag instead, because its value `default` is accepted.
+//! name.
 
 use super::error::CliError;
 use clap::Command;
@@ -51,12 +51,6 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
         alternative: "to find the current leader, see the MANAGER STATUS column of: peer node ls",
     },
     UnsupportedFlags {
-        commands: CREATE_AND_UPDATE,
-        flags: &["--credential-spec"],
-        reason: "this flag only applies to Windows containers",
-        alternative: "remove the flag",
-    },
-    UnsupportedFlags {
         commands: &["secret create"],
         flags: &["--driver", "-d"],
         reason: "secret drivers are not supported",
@@ -65,8 +59,8 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
     UnsupportedFlags {
         commands: &["network create"],
         flags: &["--ingress"],
-        reason: "the ingress network is built in and cannot be replaced",
-        alternative: "choose its addresses when you create the cluster: peer start --default-addr-pool CIDR",
+        reason: "every cluster starts with an ingress network, whose subnet comes from the address pools",
+        alternative: "to replace it, run docker network rm ingress, then docker network create -d overlay --ingress",
     },
     UnsupportedFlags {
         commands: &["network create"],
@@ -257,6 +251,6 @@ mod tests {
                 }
             }
         }
-        assert!(checked >= 6, "found only {checked} flags in the document");
+        assert!(checked >= 2, "found only {checked} flags in the document");
     }
 }

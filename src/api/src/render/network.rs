@@ -3,12 +3,11 @@
 use super::version;
 use peer_api_types::{
     Ipam, IpamConfig, IpamOptions, Network, NetworkAttachment, NetworkCreateRequest, NetworkDriver, Scope,
-    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp,
+    SwarmIpamConfig, SwarmNetwork, SwarmNetworkSpec, VirtualIp, omit_empty,
 };
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
 use peer_model::network::Addresses;
-use peer_model::spec::HOST_NETWORK;
 use std::collections::BTreeMap;
 
 /// The driver of cluster networks.
@@ -25,7 +24,11 @@ pub fn network(view: &NetworkView) -> Network {
         driver: OVERLAY.to_owned(),
         enable_ipv4: spec.enable_ipv4.unwrap_or(true),
         enable_ipv6: spec.enable_ipv6.unwrap_or(false),
-        ipam: Ipam { config: Some(allocated_subnets(view, &spec)), ..Ipam::docker_default() },
+        ipam: Ipam {
+            config: Some(allocated_subnets(view, &spec)),
+            options: spec.ipam.and_then(|ipam| ipam.options).and_then(omit_empty),
+            ..Ipam::docker_default()
+        },
         internal: spec.internal.unwrap_or(false),
         attachable: spec.attachable.unwrap_or(false),
         ingress: view.is_ingress,
@@ -36,14 +39,14 @@ pub fn network(view: &NetworkView) -> Network {
     }
 }
 
-/// Renders the predefined `host` network, which Swarm also reports with scope `swarm`.
-pub fn host_network() -> Network {
+/// Renders the predefined network `host` or `bridge`, which Swarm also reports with scope `swarm`.
+pub fn predefined_network(name: &str) -> Network {
     Network {
-        name: HOST_NETWORK.to_owned(),
-        id: HOST_NETWORK.to_owned(),
+        name: name.to_owned(),
+        id: name.to_owned(),
         created: "0001-01-01T00:00:00Z".to_owned(),
         scope: Scope::Swarm,
-        driver: "host".to_owned(),
+        driver: name.to_owned(),
         enable_ipv4: true,
         ipam: Ipam::docker_default(),
         ..Network::default()

@@ -48,7 +48,6 @@ pub struct Query<'a> {
 #[derive(Default)]
 struct TaskCounts {
     running: u32,
-    desired: u32,
     /// The number of desired tasks that have not ended permanently.
     unfinished: u32,
     completed: BTreeSet<(RevisionId, Slot)>,
@@ -87,7 +86,6 @@ impl<'a> Query<'a> {
         let status = self.cluster.store.status_of(task);
         let live = task.desired.is_live();
         counts.running += u32::from(live && self.is_task_running(task));
-        counts.desired += u32::from(live);
         if live && counts.unscheduled_reason.is_empty() {
             counts.unscheduled_reason = if task.node.is_none() {
                 task.message.clone()
@@ -202,8 +200,7 @@ impl<'a> Query<'a> {
             desired: match spec.mode {
                 Mode::Replicated(replicas) => replicas,
                 Mode::ReplicatedJob { concurrent, .. } => concurrent,
-                Mode::Global => counts.desired,
-                Mode::GlobalJob => counts.unfinished,
+                Mode::Global | Mode::GlobalJob => counts.unfinished,
             },
             completed: if spec.mode.is_job() { counts.completed_of(effective) } else { 0 },
             spec,
@@ -397,7 +394,7 @@ impl<'a> Query<'a> {
         store.objects(kind).map(view).collect()
     }
 
-    /// Returns all cluster networks. The ingress network comes first.
+    /// Returns all cluster networks. The ingress network comes first, unless it was removed.
     pub fn networks(&self) -> Vec<NetworkView> {
         let (store, input) = (&self.cluster.store, self.cluster.allocator_input());
         let subnet_of = |object: &Object| {
@@ -418,7 +415,7 @@ impl<'a> Query<'a> {
             }
         };
         let created = self.created();
-        let ingress = Object {
+        let built_in = Object {
             id: input.ingress,
             kind: ObjectKind::Network,
             name: INGRESS_NETWORK.to_owned(),
@@ -428,7 +425,8 @@ impl<'a> Query<'a> {
             created,
             updated: created,
         };
-        [&ingress].into_iter().chain(store.objects(ObjectKind::Network)).map(view).collect()
+        let ingress = (!store.is_ingress_removed()).then(|| store.custom_ingress().unwrap_or(&built_in));
+        ingress.into_iter().chain(store.objects(ObjectKind::Network)).map(view).collect()
     }
 
     fn created(&self) -> WallTime {
@@ -479,6 +477,7 @@ impl<'a> Query<'a> {
             id,
             description: self.cluster.store.description(id).cloned(),
             spec: self.cluster.store.node_spec(id),
+            name: self.cluster.store.node_name(id).to_owned(),
             index: self.cluster.store.index(&Key::NodeSpec(id)).unwrap_or_default(),
             liveness: liveness_by_node.get(&id).copied().unwrap_or(Liveness::Down),
             last_seen: last_seen.get(&id).copied(),
@@ -562,7 +561,11 @@ impl<'a> Query<'a> {
             created,
             join_secret,
             metrics_salt: self.metrics_salt(),
-            index: self.cluster.store.index(&Key::Cluster).unwrap_or_default(),
+            index: self.cluster.store.swarm_index(),
+            swarm_settings: match self.cluster.store.get(&Key::SwarmSettings) {
+                Some(Value::SwarmSettings(settings)) => Some(settings.clone()),
+                _ => None,
+            },
             voters: voter_set.voters.iter().copied().collect(),
             voter_set_epoch: voter_set.id.epoch,
             leader,

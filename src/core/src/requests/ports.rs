@@ -1,6 +1,6 @@
 //! Validation and automatic assignment of published ports.
 
-use crate::cluster::{Members, SpecCache};
+use crate::cluster::{Members, SpecCache, StoreExt};
 use crate::io::RequestError;
 use peer_model::ids::ServiceId;
 use peer_model::limits::MAX_CLUSTER_PORTS;
@@ -11,18 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The range from which published ports are assigned automatically. It is the same as Swarm's.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
-
-/// Rejects ports that the data plane cannot serve. The spec parser does not check this, because
-/// existing records with such ports must still load.
-pub fn check_ports(spec: &ServiceSpec) -> Result<(), RequestError> {
-    let is_unsupported = |p: &&PublishedPort| p.mode == PublishMode::Ingress && p.protocol == spec::Protocol::Sctp;
-    let Some(port) = spec.ports.iter().find(is_unsupported) else { return Ok(()) };
-    let protocol = port.protocol.as_str();
-    Err(RequestError::invalid_port(format!(
-        "{protocol} ports in ingress mode are not supported yet ({}/{protocol}): publish it with mode=host",
-        port.target
-    )))
-}
 
 /// Assigns a number to each ingress port published as 0, reusing its previous number if
 /// possible. Rejects ports that another service uses.
@@ -37,6 +25,9 @@ pub fn assign_ports(
     let mut ports = requested.to_vec();
     if ports.is_empty() {
         return Ok(ports);
+    }
+    if store.is_ingress_removed() && ports.iter().any(|port| port.mode == PublishMode::Ingress) {
+        return Err(RequestError::NoIngress);
     }
     let agent_addrs = members.liveness().into_keys().filter_map(|node| members.address(node));
     let agent_ports: BTreeSet<u16> = agent_addrs.map(|addr| addr.port()).collect();
