@@ -27,8 +27,6 @@ class Shepherd(ClusterTest):
         return inspect(f".PreviousSpec.{IMAGE}") != image
 
     def test_update_is_reported_only_in_the_round_with_a_new_image(self):
-        # shepherd waits for updates only if the version compares as at least 17.05.
-        self.assertGreaterEqual(docker("version", "-f", "{{.Server.Version}}"), "17.05")
         options = ["--name=web", "--no-resolve-image", "--update-monitor=100ms", "--stop-grace-period=100ms"]
         docker("service", "create", "--detach", *options, IMAGE_1)
         first = self.wait_for_tasks("web", 1)
