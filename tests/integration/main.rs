@@ -14,6 +14,7 @@ mod support;
 mod api_load;
 mod cluster_scenarios;
 mod command_line;
+mod compose;
 mod dashboard;
 mod demo_command;
 mod docker_cli;

@@ -5,9 +5,9 @@ use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};
 use crate::field::Field;
 use peer_api_types::{
-    FailureAction, GenericResource, Limit, ModeKind, Placement, PlacementPreference, ReplicatedJob, ResolutionMode,
-    ResourceRequirements, Resources, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, UpdateConfig,
-    UpdateOrder, omit_empty,
+    DiscreteGenericResource, GenericResource, Limit, ModeKind, Placement, PlacementPreference, ReplicatedJob,
+    ResolutionMode, ResourceRequirements, Resources, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec,
+    UpdateConfig, omit_empty,
 };
 use serde_json::{Map, Number, Value};
 
@@ -35,28 +35,28 @@ pub fn convert_deploy(
     deploy.check_keys(&KNOWN_KEYS, &[], report)?;
     spec.mode = Some(mode(service, &deploy)?);
     let task = spec.task_mut();
-    task.resources = resources(service, &deploy, report)?;
+    task.resources = Some(resources(service, &deploy, report)?);
     task.restart_policy = match deploy.get("restart_policy") {
         Some(policy) => Some(restart_policy(&policy, report)?),
-        None => service.optional("restart", legacy_restart_policy)?,
+        None => service.optional("restart", |restart| legacy_restart_policy(restart, report))?.flatten(),
     };
     task.placement = Some(deploy.optional("placement", |field| placement(field, report))?.unwrap_or_default());
     task.force_update = Some(0);
     spec.update_config = deploy.optional("update_config", |config| update_config(config, report))?;
     spec.rollback_config = deploy.optional("rollback_config", |config| update_config(config, report))?;
-    let endpoint_mode = deploy.optional("endpoint_mode", Field::keyword)?.unwrap_or(ResolutionMode::Vip);
-    spec.endpoint_spec.get_or_insert_default().mode = Some(endpoint_mode);
+    let endpoint_mode = deploy.non_empty("endpoint_mode")?.map(|mode| ResolutionMode::from(&*mode.to_lowercase()));
+    spec.endpoint_spec.get_or_insert_default().mode = endpoint_mode;
     Ok(())
 }
 
 fn mode(service: &Field<'_>, deploy: &Field<'_>) -> Result<ServiceMode, ComposeError> {
     let replicas = deploy.get("replicas").or_else(|| service.get("scale")).map(|field| field.number()).transpose()?;
-    let count = Some(replicas.unwrap_or(1));
     let mut mode = ServiceMode::default();
-    match deploy.optional("mode", Field::keyword)?.unwrap_or(ModeKind::Replicated) {
-        ModeKind::Replicated => mode.replicated.get_or_insert_default().replicas = count,
+    match deploy.keyword("mode")?.unwrap_or(ModeKind::Replicated) {
+        ModeKind::Replicated => mode.replicated.get_or_insert_default().replicas = replicas,
         ModeKind::ReplicatedJob => {
-            let job = ReplicatedJob { max_concurrent: count, total_completions: count, ..ReplicatedJob::default() };
+            let job =
+                ReplicatedJob { max_concurrent: replicas, total_completions: replicas, ..ReplicatedJob::default() };
             mode.replicated_job = Some(job);
         }
         kind @ (ModeKind::Global | ModeKind::GlobalJob) if replicas.is_some() => {
@@ -74,24 +74,27 @@ fn resources<'a>(
     service: &Field<'a>,
     deploy: &Field<'a>,
     report: &mut LoadReport,
-) -> Result<Option<ResourceRequirements>, ComposeError> {
+) -> Result<ResourceRequirements, ComposeError> {
     let section = deploy.get("resources");
     if let Some(section) = &section {
         section.check_keys(&["limits", "reservations"], &[], report)?;
     }
-    let get = |parent: &Option<Field<'a>>, key: &str| parent.as_ref()?.get(key);
+    let get = |parent: &Option<Field<'a>>, key: &str| parent.as_ref()?.get(key).filter(|field| field.value != "");
     let get_or_legacy = |parent, key, legacy_key| get(parent, key).or_else(|| service.get(legacy_key));
 
     let limits = get(&section, "limits");
     if let Some(limits) = &limits {
         limits.check_keys(&["cpus", "memory", "pids"], &[], report)?;
     }
-    let limit = Limit {
+    let pids: Option<i64> = get_or_legacy(&limits, "pids", "pids_limit").map(|field| field.parsed()).transpose()?;
+    let mut limit = Limit {
         nano_cpus: get_or_legacy(&limits, "cpus", "cpus").map(|field| field.nano_cpus()).transpose()?,
         memory_bytes: get_or_legacy(&limits, "memory", "mem_limit").map(|field| field.bytes()).transpose()?,
-        pids: get_or_legacy(&limits, "pids", "pids_limit").map(|field| field.number()).transpose()?,
+        pids: pids.and_then(|pids| pids.try_into().ok()),
         ..Limit::default()
     };
+    // A negative number means no limit.
+    limit.extra.extend(pids.filter(|pids| *pids < 0).map(|pids| ("Pids".to_owned(), pids.into())));
 
     let reservations = get(&section, "reservations");
     if let Some(reservations) = &reservations {
@@ -108,12 +111,11 @@ fn resources<'a>(
         ..Resources::default()
     };
 
-    let requirements = ResourceRequirements {
-        limits: omit_empty(limit),
-        reservations: omit_empty(reserved),
+    Ok(ResourceRequirements {
+        limits: omit_empty(limit).or(limits.map(|_| Limit::default())),
+        reservations: omit_empty(reserved).or(reservations.map(|_| Resources::default())),
         ..ResourceRequirements::default()
-    };
-    Ok(omit_empty(requirements))
+    })
 }
 
 /// Converts `generic_resources`, whose entries look like `discrete_resource_spec: {kind: gpu,
@@ -122,10 +124,12 @@ fn generic_resources(list: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Ge
     let mut resources = Vec::new();
     for entry in list.items()? {
         entry.check_keys(&["discrete_resource_spec"], &[], report)?;
-        let spec = entry.get("discrete_resource_spec").ok_or_else(|| entry.error(KeyError::InvalidGenericResource))?;
-        spec.check_keys(&["kind", "value"], &[], report)?;
-        let kind = spec.required("kind", Field::text)?;
-        resources.push(GenericResource::discrete(kind, spec.required("value", Field::number)?));
+        let discrete_resource_spec = entry.optional("discrete_resource_spec", |spec| {
+            spec.check_keys(&["kind", "value"], &[], report)?;
+            let (kind, value) = (spec.non_empty("kind")?, spec.optional("value", Field::number)?);
+            Ok(DiscreteGenericResource { kind, value, ..Default::default() })
+        })?;
+        resources.push(GenericResource { discrete_resource_spec, ..Default::default() });
     }
     Ok(resources)
 }
@@ -133,7 +137,7 @@ fn generic_resources(list: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Ge
 fn restart_policy(policy: &Field<'_>, report: &mut LoadReport) -> Result<RestartPolicy, ComposeError> {
     policy.check_keys(&["condition", "delay", "max_attempts", "window"], &[], report)?;
     Ok(RestartPolicy {
-        condition: policy.optional("condition", Field::keyword)?,
+        condition: policy.keyword("condition")?,
         delay: policy.optional("delay", Field::nanos)?,
         window: policy.optional("window", Field::nanos)?,
         max_attempts: policy.optional("max_attempts", Field::number)?,
@@ -142,20 +146,27 @@ fn restart_policy(policy: &Field<'_>, report: &mut LoadReport) -> Result<Restart
 }
 
 /// Converts the service's `restart` key.
-fn legacy_restart_policy(restart: &Field<'_>) -> Result<RestartPolicy, ComposeError> {
-    // An unquoted `no` is a boolean in YAML 1.1.
+fn legacy_restart_policy(restart: &Field<'_>, report: &mut LoadReport) -> Result<Option<RestartPolicy>, ComposeError> {
     let text = if restart.value == &Value::Bool(false) { "no".to_owned() } else { restart.text()? };
-    let (condition, max_attempts) = match text.split_once(':').unwrap_or((&text, "")) {
-        ("no", "") => (RestartCondition::None, None),
-        ("always" | "unless-stopped", "") => (RestartCondition::Any, None),
-        ("on-failure", "") => (RestartCondition::OnFailure, None),
-        ("on-failure", attempts) => match attempts.parse() {
-            Ok(attempts) => (RestartCondition::OnFailure, Some(attempts)),
-            Err(_) => return Err(restart.error(KeyError::InvalidRestartAttempts(text))),
-        },
+    let (name, attempts) = text.split_once(':').unwrap_or((&text, ""));
+    let attempts = match attempts {
+        "" => 0,
+        _ => attempts.parse().map_err(|_| restart.error(KeyError::InvalidRestartAttempts(text.clone())))?,
+    };
+    let (condition, max_attempts) = match name {
+        "" => return Ok(None),
+        "no" => {
+            report.warn(
+                &restart.path,
+                "\"no\" is ignored, as by docker stack deploy, so the tasks are restarted: set deploy.restart_policy.condition to none",
+            );
+            return Ok(None);
+        }
+        "always" | "unless-stopped" => (RestartCondition::Any, None),
+        "on-failure" => (RestartCondition::OnFailure, Some(attempts)),
         _ => return Err(restart.error(KeyError::InvalidRestart(text))),
     };
-    Ok(RestartPolicy { condition: Some(condition), max_attempts, ..RestartPolicy::default() })
+    Ok(Some(RestartPolicy { condition: Some(condition), max_attempts, ..RestartPolicy::default() }))
 }
 
 fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, ComposeError> {
@@ -164,7 +175,7 @@ fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, Co
     let mut preferences = Vec::new();
     for preference in field.optional_items("preferences")? {
         preference.check_keys(&["spread"], &[], report)?;
-        preferences.extend(preference.optional("spread", Field::text)?.map(PlacementPreference::spread_over));
+        preferences.push(PlacementPreference::spread_over(preference.non_empty("spread")?.unwrap_or_default()));
     }
     Ok(Placement {
         constraints,
@@ -177,15 +188,15 @@ fn placement(field: &Field<'_>, report: &mut LoadReport) -> Result<Placement, Co
 fn update_config(config: &Field<'_>, report: &mut LoadReport) -> Result<UpdateConfig, ComposeError> {
     let known = ["parallelism", "delay", "failure_action", "monitor", "max_failure_ratio", "order"];
     config.check_keys(&known, &[], report)?;
+    // Docker sends the ratio with the precision of a 32-bit float.
+    let round = |ratio: f64| Number::from_f64(ratio.to_string().parse::<f32>().ok()?.to_string().parse().ok()?);
     Ok(UpdateConfig {
         parallelism: Some(config.optional("parallelism", Field::number)?.unwrap_or(1)),
-        delay: config.optional("delay", Field::nanos)?,
-        monitor: config.optional("monitor", Field::nanos)?,
-        // Set the defaults explicitly. The cluster returns them, so omitting them would look like a
-        // change on the next deploy.
-        failure_action: Some(config.optional("failure_action", Field::keyword)?.unwrap_or(FailureAction::Pause)),
-        order: Some(config.optional("order", Field::keyword)?.unwrap_or(UpdateOrder::StopFirst)),
-        max_failure_ratio: config.optional("max_failure_ratio", Field::ratio)?.and_then(Number::from_f64),
+        delay: config.optional("delay", Field::nanos)?.and_then(omit_empty),
+        monitor: config.optional("monitor", Field::nanos)?.and_then(omit_empty),
+        failure_action: config.keyword("failure_action")?,
+        order: config.keyword("order")?,
+        max_failure_ratio: config.optional("max_failure_ratio", Field::ratio)?.and_then(round),
         ..UpdateConfig::default()
     })
 }

@@ -14,15 +14,18 @@ use serde_json::Value;
 /// Returns the service labels that represent the service's hardware settings.
 pub fn labels(service: &Field<'_>, report: &mut LoadReport) -> Result<Vec<(String, String)>, ComposeError> {
     let mut labels = Vec::new();
-    if let Some(list) = service.get("devices") {
-        let devices = list.items()?.iter().map(|entry| device(entry, report)).collect::<Result<Vec<_>, _>>()?;
-        labels.push((DEVICES_LABEL, format_devices(&devices)));
+    let mut devices = Vec::new();
+    for entry in service.optional_items("devices")? {
+        let device = device(&entry, report);
+        devices.extend(report.apply_or_skip(&format!("{}.devices", service.path), device));
     }
-    if let Some(privileged) = service.get("privileged") {
-        labels.extend(privileged.boolean()?.then(|| (PRIVILEGED_LABEL, "true".to_owned())));
+    labels.push((DEVICES_LABEL, format_devices(&devices)));
+    if service.optional("privileged", Field::boolean)? == Some(true) {
+        report.applied.push(format!("{}.privileged", service.path));
+        labels.push((PRIVILEGED_LABEL, "true".to_owned()));
     }
-    if let Some(size) = service.get("shm_size") {
-        labels.push((SHM_SIZE_LABEL, size.bytes()?.to_string()));
+    if let Some(size) = service.get("shm_size").filter(|size| !size.bytes().is_ok_and(|bytes| bytes == 0)) {
+        labels.extend(report.apply_or_skip(&size.path, size.bytes()).map(|bytes| (SHM_SIZE_LABEL, bytes.to_string())));
     }
     if let Some(gpus) = gpus(service, report)? {
         labels.push((GPUS_LABEL, gpus));

@@ -1,7 +1,9 @@
-//! Reading, interpolating and merging Compose files as untyped trees.
+//! Reading and interpolating Compose files as untyped trees.
 
+use crate::context::LoadReport;
 use crate::error::{ComposeError, ReadError};
-use crate::interpolate::{InterpolationError, Variables, interpolate};
+use crate::interpolate::{Environment, InterpolationError, interpolate};
+use crate::yaml;
 use serde_json::{Map, Value};
 use std::io::Read;
 use std::path::Path;
@@ -9,26 +11,43 @@ use std::path::Path;
 /// Maximum size of a Compose file or an environment file.
 const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Reads a text file, or stdin for `-`. Fails if it is larger than [`MAX_FILE_BYTES`].
+/// Reads a text file, or stdin for `-`. It must be UTF-8, or UTF-16 with a byte order mark, as
+/// PowerShell writes it. Fails if it is larger than [`MAX_FILE_BYTES`].
 pub fn read_text(file: &Path) -> Result<String, ReadError> {
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let result = if file == Path::new("-") {
-        std::io::stdin().lock().take(MAX_FILE_BYTES + 1).read_to_string(&mut text)
+        std::io::stdin().lock().take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)
     } else {
-        std::fs::File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text))
+        std::fs::File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
     };
     result.map_err(|error| ReadError::Io(file.to_owned(), error))?;
-    if text.len() as u64 > MAX_FILE_BYTES {
+    if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(ReadError::TooLarge(file.to_owned(), MAX_FILE_BYTES));
     }
-    Ok(text)
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
+    };
+    let text = match bytes.as_slice() {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        _ => String::from_utf8(bytes).ok(),
+    };
+    text.ok_or_else(|| ReadError::Encoding(file.to_owned()))
 }
 
-/// Reads a Compose file and expands its variables. Appends the names of unset variables to `unset`.
-pub fn read_compose_file(file: &Path, variables: &Variables, unset: &mut Vec<String>) -> Result<Value, ComposeError> {
-    let mut value = parse(&read_text(file).map_err(ComposeError::ReadComposeFile)?, file)?;
+/// Reads a Compose file and expands its variables.
+pub fn read_compose_file(file: &Path, variables: &Environment, report: &mut LoadReport) -> Result<Value, ComposeError> {
+    let text = read_text(file).map_err(ComposeError::ReadComposeFile)?;
+    let yaml::Document { mut value, ignored_tags } =
+        yaml::parse(&text).map_err(|error| ComposeError::Yaml(file.to_owned(), error))?;
+    if !value.is_object() {
+        return Err(ComposeError::NotAMapping(file.to_owned()));
+    }
+    for (line, tag) in ignored_tags {
+        report.warn(&format!("{}:{line}", file.display()), format!("the tag {tag} has no effect"));
+    }
     let mut path = String::new();
-    interpolate_all(&mut value, variables, unset, &mut path).map_err(|error| ComposeError::Interpolation {
+    interpolate_all(&mut value, variables, report, &mut path).map_err(|error| ComposeError::Interpolation {
         file: file.to_owned(),
         path,
         error,
@@ -36,48 +55,51 @@ pub fn read_compose_file(file: &Path, variables: &Variables, unset: &mut Vec<Str
     Ok(value)
 }
 
-/// Parses the YAML of a Compose file. `file` is used in error messages.
-///
-/// As in Docker, `0400` is octal, and `yes`, `no`, `on`, `off`, `y` and `n` are strings. The parser
-/// limits nesting depth and alias expansion.
-pub fn parse(text: &str, file: &Path) -> Result<Value, ComposeError> {
-    let options = serde_saphyr::options! { legacy_octal_numbers: true, strict_booleans: true, with_snippet: false };
-    let error = match serde_saphyr::from_str_with_options::<Value>(text, options) {
-        Ok(value @ Value::Object(_)) => return Ok(value),
-        Ok(_) => return Err(ComposeError::NotAMapping(file.to_owned())),
-        Err(error) => error,
-    };
-    let message = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
-    let position = error.location().map(|location| (location.line(), location.column()));
-    let reason = position.and_then(|(line, column)| message.strip_suffix(&format!(" at line {line}, column {column}")));
-    Err(ComposeError::Yaml { file: file.to_owned(), position, reason: reason.unwrap_or(&message).to_owned() })
-}
-
 /// Interpolates all strings in `value` recursively. On failure, `path` is the key path of the
 /// invalid string.
 fn interpolate_all(
     value: &mut Value,
-    variables: &Variables,
-    unset: &mut Vec<String>,
+    variables: &Environment,
+    report: &mut LoadReport,
     path: &mut String,
 ) -> Result<(), InterpolationError> {
+    let length = path.len();
     match value {
         Value::String(text) if text.contains('$') => {
-            *text = interpolate(text, variables, unset)?;
+            let expansion = interpolate(text, variables, &mut report.unset)?;
+            if expansion.differs_from_compose {
+                report.warn(
+                    path,
+                    "variables are expanded as by docker stack deploy, which may not give the intended value here: write \
+                     ${NAME} with braces and $$ for a dollar sign, and use no $ in a default and no hyphen in an error message",
+                );
+            }
+            let is_file_mode = path.ends_with("].mode") && (path.contains(".secrets[") || path.contains(".configs["));
+            *value = match expansion.text.parse::<u32>() {
+                Ok(mode) if is_file_mode => {
+                    report.warn(
+                        path,
+                        format!("a mode from a variable is decimal, as in docker stack deploy: using 0{mode:o}"),
+                    );
+                    mode.into()
+                }
+                _ => expansion.text.into(),
+            };
         }
         Value::Array(list) => {
-            for item in list {
-                interpolate_all(item, variables, unset, path)?;
+            for (index, item) in list.iter_mut().enumerate() {
+                path.push_str(&format!("[{index}]"));
+                interpolate_all(item, variables, report, path)?;
+                path.truncate(length);
             }
         }
         Value::Object(map) => {
             for (key, value) in map {
-                let length = path.len();
                 if length > 0 {
                     path.push('.');
                 }
                 path.push_str(key);
-                interpolate_all(value, variables, unset, path)?;
+                interpolate_all(value, variables, report, path)?;
                 path.truncate(length);
             }
         }
@@ -87,52 +109,10 @@ fn interpolate_all(
 }
 
 /// Keys that accept either a mapping or the equivalent list: `{A: 1, B: null}` or `[A=1, B]`.
-const LIST_OR_MAP_KEYS: [&str; 5] = ["environment", "labels", "sysctls", "networks", "depends_on"];
-
-/// The subset of [`LIST_OR_MAP_KEYS`] whose values are strings or null.
-const STRING_MAP_KEYS: [&str; 3] = ["environment", "labels", "sysctls"];
-
-/// Merges an overriding value into `into`. `key` is the key that both values are stored under.
-///
-/// Mappings are merged by key, and lists are concatenated without duplicates. Commands and all
-/// other values are replaced.
-pub fn merge(into: &mut Value, mut from: Value, key: &str) {
-    if into.is_object() != from.is_object() && LIST_OR_MAP_KEYS.contains(&key) {
-        [&mut *into, &mut from].into_iter().for_each(list_to_mapping);
-    }
-    match (into, from) {
-        (Value::Object(into), Value::Object(from)) => {
-            for (name, value) in from {
-                match into.get_mut(&name) {
-                    // A null value changes nothing, except in string maps, where it means a name
-                    // without a value.
-                    Some(_) if value.is_null() && !STRING_MAP_KEYS.contains(&key) => {}
-                    Some(existing) => merge(existing, value, &name),
-                    None => drop(into.insert(name, value)),
-                }
-            }
-        }
-        // A volume replaces an earlier one with the same target path.
-        (Value::Array(into), Value::Array(from)) if key == "volumes" => {
-            into.retain(|old| !from.iter().any(|new| mount_target(new) == mount_target(old)));
-            into.extend(from);
-        }
-        (Value::Array(into), Value::Array(from)) if !["command", "entrypoint", "test"].contains(&key) => {
-            into.extend(from.into_iter().filter(|new| !into.contains(new)).collect::<Vec<_>>());
-        }
-        (into, from) => *into = from,
-    }
-}
-
-fn mount_target(volume: &Value) -> Option<&str> {
-    match volume.as_str() {
-        Some(text) => text.split(':').nth(1).or(Some(text)),
-        None => volume.get("target")?.as_str(),
-    }
-}
+pub const LIST_OR_MAP_KEYS: [&str; 5] = ["environment", "labels", "sysctls", "networks", "depends_on"];
 
 /// Converts a list of `KEY=VALUE` strings to the equivalent mapping.
-fn list_to_mapping(value: &mut Value) {
+pub fn list_to_mapping(value: &mut Value) {
     let Value::Array(list) = value else { return };
     let pair = |item: &Value| match item.as_str()?.split_once('=') {
         Some((key, value)) => Some((key.to_owned(), Value::from(value))),

@@ -2,7 +2,8 @@
 
 use crate::interpolate::{EnvFileError, InterpolationError};
 use crate::resources::FileKind;
-use crate::syntax::{EmptyCapability, PortError, SecurityOptionError, UlimitError, UnclosedQuote};
+use crate::syntax::{PortError, SecurityOptionError, UnclosedQuote};
+use crate::yaml::YamlError;
 use peer_api_types::ModeKind;
 use peer_model::spec::devices::HardwareError;
 use peer_model::units::UnitError;
@@ -61,15 +62,8 @@ pub enum ComposeError {
     #[error(transparent)]
     EnvFile(#[from] Box<EnvFileError>),
     /// A Compose file is not valid YAML.
-    #[error("{}{}: {reason}", .file.display(), .position.map(|(line, column)| format!(":{line}:{column}")).unwrap_or_default())]
-    Yaml {
-        /// The Compose file.
-        file: PathBuf,
-        /// The line and the column, if the parser reports them.
-        position: Option<(u64, u64)>,
-        /// The parser's message.
-        reason: String,
-    },
+    #[error("{}:{}", .0.display(), .1)]
+    Yaml(PathBuf, YamlError),
     /// The top level of this file is not a mapping.
     #[error("{}: not a Compose file: expected a mapping with a services key", .0.display())]
     NotAMapping(PathBuf),
@@ -105,12 +99,9 @@ pub enum ComposeError {
     /// The value at this key path is invalid.
     #[error("{0}: {1}")]
     Key(String, KeyError),
-    /// The files define no service, or the profiles exclude all of them.
+    /// The profiles exclude all services.
     #[error("no services to deploy")]
     NoServices,
-    /// These services are in a dependency cycle or depend on one.
-    #[error("depends_on contains a cycle: {}", .0.join(", "))]
-    DependencyCycle(Vec<String>),
 }
 
 /// The reason why a file is unreadable.
@@ -119,6 +110,9 @@ pub enum ReadError {
     /// Opening or reading this file failed.
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, std::io::Error),
+    /// This file has an unknown encoding.
+    #[error("{}: not valid UTF-8 or UTF-16", .0.display())]
+    Encoding(PathBuf),
     /// This file is larger than the given number of bytes.
     #[error("{}: exceeds the size limit of {} bytes", .0.display(), .1)]
     TooLarge(PathBuf, u64),
@@ -174,12 +168,6 @@ pub enum KeyError {
     /// A port is invalid.
     #[error(transparent)]
     Port(#[from] PortError),
-    /// A capability is invalid.
-    #[error(transparent)]
-    Capability(#[from] EmptyCapability),
-    /// A ulimit is invalid.
-    #[error(transparent)]
-    Ulimit(#[from] UlimitError),
     /// A security option is invalid.
     #[error(transparent)]
     SecurityOption(#[from] SecurityOptionError),
@@ -192,24 +180,24 @@ pub enum KeyError {
     /// The environment file that the key names is invalid.
     #[error(transparent)]
     EnvFile(#[from] Box<EnvFileError>),
-    /// This required key is missing.
-    #[error("{0} is missing")]
-    Missing(&'static str),
     /// A service has no image.
     #[error("image is missing")]
     MissingImage,
     /// The service with this name has `build` but no image.
     #[error("not supported: a cluster runs images from a registry")]
     BuildWithoutImage(String),
-    /// This entry of `extra_hosts` is malformed.
-    #[error("{0:?}: expected NAME:IP")]
-    InvalidHost(String),
+    /// This address of a port is malformed.
+    #[error("{0:?} is not an IP address")]
+    InvalidAddress(String),
+    /// This adjustment of the out-of-memory score is out of range.
+    #[error("{0} is out of range: expected -1000 to 1000")]
+    OomScoreOutOfRange(i64),
+    /// A `credential_spec` has several sources.
+    #[error("expected only one of config, file and registry")]
+    SeveralCredentialSpecs,
     /// A condition in `depends_on` is unknown.
     #[error("expected one of service_started, service_healthy, service_completed_successfully")]
     InvalidCondition,
-    /// The service with this name is not defined.
-    #[error("undefined service {0}")]
-    UndefinedService(String),
     /// The network with this name is not defined.
     #[error("undefined network {0}")]
     UndefinedNetwork(String),
@@ -220,8 +208,11 @@ pub enum KeyError {
     #[error("{1} is not defined")]
     UndefinedFile(FileKind, String),
     /// A service uses both the host network and other networks.
-    #[error("network_mode: host cannot be combined with networks")]
+    #[error("host cannot be combined with networks")]
     HostModeWithNetworks,
+    /// A service on the host network publishes a port that needs forwarding.
+    #[error("host cannot be combined with ports, unless they have mode: host and publish their target port")]
+    HostModeWithPorts,
     /// This variable, which holds the content of a secret or config, is not set.
     #[error("{0} is not set")]
     UnsetVariable(String),
@@ -234,9 +225,6 @@ pub enum KeyError {
     /// A service in this global mode has a replica count.
     #[error("replicas cannot be used with mode {0}")]
     ReplicasWithMode(ModeKind),
-    /// An entry of `generic_resources` is malformed.
-    #[error("expected discrete_resource_spec: {{kind: gpu, value: 2}}")]
-    InvalidGenericResource,
     /// This value of `restart` is unknown.
     #[error("{0:?}: expected no, always, unless-stopped or on-failure[:NUMBER]")]
     InvalidRestart(String),
@@ -270,12 +258,9 @@ pub enum KeyError {
     /// This mount target is a relative path.
     #[error("{0:?}: expected an absolute path in the container")]
     RelativeMountTarget(String),
-    /// This option of a mount in the short syntax is unknown.
-    #[error("unknown option {0:?}")]
-    UnknownMountOption(String),
-    /// This option of a `tmpfs` entry is unknown.
-    #[error("unknown option {0:?}: expected size or mode")]
-    UnknownTmpfsOption(String),
+    /// Another mount has this target.
+    #[error("{0:?} is already the target of another mount")]
+    DuplicateMountTarget(String),
     /// The mode of a `tmpfs` entry is invalid.
     #[error("mode: expected an octal mode such as 1777")]
     InvalidTmpfsMode,

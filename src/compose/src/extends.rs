@@ -1,9 +1,10 @@
 //! The `extends` key, with which a service inherits from another service in the same or another
 //! file.
 
-use crate::document::{merge, read_compose_file};
+use crate::context::LoadReport;
+use crate::document::{LIST_OR_MAP_KEYS, list_to_mapping, read_compose_file};
 use crate::error::{ComposeError, ExtendsError};
-use crate::interpolate::Variables;
+use crate::interpolate::Environment;
 use serde_json::Value;
 use std::path::Path;
 
@@ -13,18 +14,18 @@ const MAX_DEPTH: usize = 8;
 const NOT_INHERITED: [&str; 1] = ["depends_on"];
 
 /// Replaces each service that has `extends` with the merged definition. `path` is the location of
-/// `file`. Appends the names of unset variables in other files to `unset`.
+/// `file`.
 pub fn resolve(
     file: &mut Value,
     path: &Path,
-    variables: &Variables,
-    unset: &mut Vec<String>,
+    variables: &Environment,
+    report: &mut LoadReport,
 ) -> Result<(), ComposeError> {
     let Some(services) = file.get("services").and_then(Value::as_object) else { return Ok(()) };
     let names: Vec<String> =
         services.iter().filter(|(_, s)| s.get("extends").is_some()).map(|(name, _)| name.clone()).collect();
     for name in names {
-        let merged = resolve_service(file, &name, path, variables, unset, 0)?;
+        let merged = resolve_service(file, &name, path, variables, report, 0)?;
         file["services"][&name] = merged;
     }
     Ok(())
@@ -34,8 +35,8 @@ fn resolve_service(
     file: &Value,
     name: &str,
     path: &Path,
-    variables: &Variables,
-    unset: &mut Vec<String>,
+    variables: &Environment,
+    report: &mut LoadReport,
     depth: usize,
 ) -> Result<Value, ComposeError> {
     let fail = |error| ComposeError::Extends { file: path.to_owned(), service: name.to_owned(), error };
@@ -53,11 +54,11 @@ fn resolve_service(
         return Err(fail(ExtendsError::MissingService));
     };
     let mut base = match string_value("file") {
-        None => resolve_service(file, base_name, path, variables, unset, depth + 1)?,
+        None => resolve_service(file, base_name, path, variables, report, depth + 1)?,
         Some(base_path) => {
             let base_path = path.parent().unwrap_or(Path::new(".")).join(base_path);
-            let value = read_compose_file(&base_path, variables, unset)?;
-            let mut base = resolve_service(&value, base_name, &base_path, variables, unset, depth + 1)?;
+            let value = read_compose_file(&base_path, variables, report)?;
+            let mut base = resolve_service(&value, base_name, &base_path, variables, report, depth + 1)?;
             if base_path.parent() != path.parent() {
                 make_paths_absolute(&mut base, base_path.parent().unwrap_or(Path::new(".")));
             }
@@ -99,5 +100,47 @@ fn make_paths_absolute(service: &mut Value, dir: &Path) {
             absolute(&mut source);
             *volume = format!("{}:{rest}", source.as_str().unwrap_or_default()).into();
         }
+    }
+}
+
+/// The subset of [`LIST_OR_MAP_KEYS`] whose values are strings or null.
+const STRING_MAP_KEYS: [&str; 3] = ["environment", "labels", "sysctls"];
+
+/// Merges a service into its base, `into`. `key` is the key that both values are stored under.
+///
+/// As in Docker Compose, mappings are merged by key, and lists are concatenated without duplicates.
+/// Commands and all other values are replaced.
+fn merge(into: &mut Value, mut from: Value, key: &str) {
+    if into.is_object() != from.is_object() && LIST_OR_MAP_KEYS.contains(&key) {
+        [&mut *into, &mut from].into_iter().for_each(list_to_mapping);
+    }
+    match (into, from) {
+        (Value::Object(into), Value::Object(from)) => {
+            for (name, value) in from {
+                match into.get_mut(&name) {
+                    // A null value changes nothing, except in string maps, where it means a name
+                    // without a value.
+                    Some(_) if value.is_null() && !STRING_MAP_KEYS.contains(&key) => {}
+                    Some(existing) => merge(existing, value, &name),
+                    None => drop(into.insert(name, value)),
+                }
+            }
+        }
+        // A volume replaces an earlier one with the same target path.
+        (Value::Array(into), Value::Array(from)) if key == "volumes" => {
+            into.retain(|old| !from.iter().any(|new| mount_target(new) == mount_target(old)));
+            into.extend(from);
+        }
+        (Value::Array(into), Value::Array(from)) if !["command", "entrypoint", "test"].contains(&key) => {
+            into.extend(from.into_iter().filter(|new| !into.contains(new)).collect::<Vec<_>>());
+        }
+        (into, from) => *into = from,
+    }
+}
+
+fn mount_target(volume: &Value) -> Option<&str> {
+    match volume.as_str() {
+        Some(text) => text.split(':').nth(1).or(Some(text)),
+        None => volume.get("target")?.as_str(),
     }
 }

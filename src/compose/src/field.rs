@@ -5,6 +5,8 @@
 
 use crate::context::LoadReport;
 use crate::error::{ComposeError, KeyError};
+use crate::syntax::ShellWords;
+use crate::yaml::format_number;
 use peer_model::units::{Bytes, NanoCpus, Nanos, parse_bool};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -45,15 +47,6 @@ impl<'a> Field<'a> {
         self.get(key).as_ref().map(read).transpose()
     }
 
-    /// Converts the value under `key` with `read`. Fails if it is missing or null.
-    pub fn required<T>(
-        &self,
-        key: &'static str,
-        read: impl FnOnce(&Self) -> Result<T, ComposeError>,
-    ) -> Result<T, ComposeError> {
-        self.optional(key, read)?.ok_or_else(|| self.error(KeyError::Missing(key)))
-    }
-
     /// Returns the items of the list under `key`, or no items if it is missing or null.
     pub fn optional_items(&self, key: &str) -> Result<Vec<Self>, ComposeError> {
         Ok(self.optional(key, Self::items)?.unwrap_or_default())
@@ -89,9 +82,24 @@ impl<'a> Field<'a> {
     pub fn text(&self) -> Result<String, ComposeError> {
         match self.value {
             Value::String(text) => Ok(text.clone()),
-            Value::Number(number) => Ok(number.to_string()),
+            Value::Number(number) => Ok(format_number(number)),
             Value::Bool(flag) => Ok(flag.to_string()),
             _ => Err(self.error(KeyError::ExpectedString)),
+        }
+    }
+
+    /// Returns the string under `key`, or `None` if it is missing, null or empty. An empty string
+    /// often comes from an unset variable, and Docker treats it as missing.
+    pub fn non_empty(&self, key: &str) -> Result<Option<String>, ComposeError> {
+        Ok(self.optional(key, Self::text)?.filter(|text| !text.is_empty()))
+    }
+
+    /// Returns the arguments of a command. A string is split into words, and a list is used
+    /// unchanged.
+    pub fn words(&self) -> Result<Vec<String>, ComposeError> {
+        match self.value {
+            Value::Array(_) => self.texts(),
+            _ => self.text()?.parse().map(|ShellWords(words)| words).map_err(|reason| self.error(reason)),
         }
     }
 
@@ -104,9 +112,12 @@ impl<'a> Field<'a> {
         text.trim().parse().map_err(|reason: T::Err| self.error(KeyError::Unparsable(text, Box::new(reason.into()))))
     }
 
-    /// Returns the value as a non-negative integer.
+    /// Returns the value as a non-negative integer. As in Docker, a YAML number loses its fraction.
     pub fn number(&self) -> Result<u64, ComposeError> {
-        let text = self.text()?;
+        let text = match self.value.as_f64() {
+            Some(float) if self.value.is_f64() => float.trunc().to_string(),
+            _ => self.text()?,
+        };
         text.trim().parse().map_err(|_| self.error(KeyError::NotAnInteger(text)))
     }
 
@@ -128,17 +139,31 @@ impl<'a> Field<'a> {
 
     /// Returns a size in bytes.
     pub fn bytes(&self) -> Result<u64, ComposeError> {
-        Ok(self.parsed::<Bytes>()?.0)
+        Ok(self.quantity::<Bytes>()?.0)
     }
 
     /// Returns a CPU count in billionths of a CPU.
     pub fn nano_cpus(&self) -> Result<u64, ComposeError> {
-        Ok(self.parsed::<NanoCpus>()?.0)
+        Ok(self.quantity::<NanoCpus>()?.0)
     }
 
-    /// Returns the value as an enum of the API. An unknown name is kept, for the agent to reject.
-    pub fn keyword<T: for<'t> From<&'t str>>(&self) -> Result<T, ComposeError> {
-        Ok(T::from(&self.text()?))
+    /// Like [`Self::parsed`], but the number before the unit may also be `+1`, `1e3` or `1/2`.
+    fn quantity<T: FromStr>(&self) -> Result<T, ComposeError>
+    where
+        T::Err: Into<KeyError>,
+    {
+        let text = self.text()?;
+        let (number, unit) = text.split_at(text.trim_end_matches(|c: char| c.is_alphabetic() || c == ' ').len());
+        let (dividend, divisor) = number.split_once('/').unwrap_or((number, "1"));
+        let as_decimal =
+            || format!("{}{unit}", dividend.parse::<f64>().ok()? / divisor.parse::<f64>().ok()?).parse().ok();
+        self.parsed().or_else(|error| as_decimal().ok_or(error))
+    }
+
+    /// Returns the string under `key` as an enum of the API, or `None` if it is missing or empty.
+    /// An unknown name is kept, for the agent to reject.
+    pub fn keyword<T: for<'t> From<&'t str>>(&self, key: &str) -> Result<Option<T>, ComposeError> {
+        Ok(self.non_empty(key)?.map(|text| T::from(&text)))
     }
 
     /// Returns the value as a finite, non-negative number.
@@ -205,6 +230,22 @@ impl<'a> Field<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Reads a mapping whose keys Docker does not validate. Keys match in any case, and unknown
+    /// keys cause only a warning. Returns the mapping with its keys in lower case.
+    pub fn lenient_map(&self, known: &[&str], report: &mut LoadReport) -> Result<Value, ComposeError> {
+        let mut map = Map::new();
+        for (key, value) in self.map()? {
+            let lowercase = key.to_lowercase();
+            if !known.contains(&lowercase.as_str()) && !key.starts_with("x-") {
+                let suggestion =
+                    suggest_key(key, known).map(|key| format!("; did you mean {key}?")).unwrap_or_default();
+                report.warn(&format!("{}.{key}", self.path), format!("ignoring an unsupported key{suggestion}"));
+            }
+            map.insert(lowercase, value.clone());
+        }
+        Ok(Value::Object(map))
     }
 }
 

@@ -1,10 +1,47 @@
 //! Variable interpolation (`${VAR}`) in Compose files, and the parser for `.env` files.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Variable values by name.
 pub type Variables = BTreeMap<String, String>;
+
+/// The variables that Compose files can use. It records which of them came from a file.
+pub struct Environment {
+    process: Variables,
+    /// The variables of the files, overridden by those of the process.
+    all: Variables,
+    used_from_files: RefCell<BTreeSet<String>>,
+}
+
+impl Environment {
+    /// Combines the variables of the process with those of `.env` files. The process takes
+    /// precedence.
+    pub fn new(process: Variables, mut from_files: Variables) -> Self {
+        from_files.extend(process.clone());
+        Self { process, all: from_files, used_from_files: RefCell::default() }
+    }
+
+    /// Returns the value of a variable.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        let value = self.all.get(name)?;
+        if !self.process.contains_key(name) {
+            self.used_from_files.borrow_mut().insert(name.to_owned());
+        }
+        Some(value)
+    }
+
+    /// Returns the value of a variable of the process.
+    pub fn of_process(&self, name: &str) -> Option<&str> {
+        self.process.get(name).map(String::as_str)
+    }
+
+    /// Returns the names for which [`Self::get`] returned a value from a file.
+    pub fn used_from_files(&self) -> Vec<String> {
+        self.used_from_files.borrow().iter().cloned().collect()
+    }
+}
 
 /// The reason why a value can't be expanded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -40,6 +77,12 @@ pub struct EnvFileError {
     reason: LineError,
 }
 
+impl EnvFileError {
+    pub(crate) fn invalid_name(file: &Path, line: usize, name: &str) -> Box<Self> {
+        Box::new(Self { file: file.to_owned(), line, reason: LineError::InvalidName(name.to_owned()) })
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum LineError {
     #[error("{0:?} is not a valid variable name")]
@@ -50,18 +93,85 @@ enum LineError {
     Interpolation(#[from] InterpolationError),
 }
 
+/// A text with its variables expanded.
+pub struct Expansion {
+    /// The result.
+    pub text: String,
+    /// True if Docker Compose would give another result or an error.
+    pub differs_from_compose: bool,
+}
+
 /// Expands the variables in `text`, and appends the names of unset variables to `unset`.
 ///
-/// Supports `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR-default}`, `${VAR:?error}`, `${VAR?error}`,
-/// `${VAR:+replacement}` and `${VAR+replacement}`. Defaults and replacements may contain variables.
-/// `$$` is a literal dollar sign.
-pub fn interpolate(text: &str, variables: &Variables, unset: &mut Vec<String>) -> Result<String, InterpolationError> {
-    expand(text, variables, unset, 0)
+/// If `docker stack deploy` accepts the text, the result is Docker's. Otherwise the text is
+/// expanded as by Docker Compose, which also has `${VAR:+replacement}` and `${VAR+replacement}`.
+pub fn interpolate(
+    text: &str,
+    variables: &Environment,
+    unset: &mut Vec<String>,
+) -> Result<Expansion, InterpolationError> {
+    let (mut unset_in_stack, mut unset_in_compose) = (Vec::new(), Vec::new());
+    let compose = expand(text, &variables.all, &mut unset_in_compose, 0);
+    if let Some(text) = expand_like_docker_stack(text, variables, &mut unset_in_stack) {
+        unset.extend(unset_in_stack);
+        return Ok(Expansion { differs_from_compose: compose.as_ref() != Ok(&text), text });
+    }
+    unset.extend(unset_in_compose);
+    Ok(Expansion { text: compose?, differs_from_compose: false })
+}
+
+/// Returns the result of `docker stack deploy`, or `None` if it rejects the text.
+///
+/// Docker's syntax has surprises that running services depend on. Variables do not nest. An
+/// operator needs no braces, so `$A-b` is `${A-b}`. An error counts only if no valid variable
+/// follows it.
+fn expand_like_docker_stack(text: &str, variables: &Environment, unset: &mut Vec<String>) -> Option<String> {
+    let (mut out, mut rest, mut is_valid) = (String::new(), text, true);
+    while let Some((before, after)) = rest.split_once('$') {
+        out.push_str(before);
+        if let Some(tail) = after.strip_prefix('$') {
+            out.push('$');
+            rest = tail;
+            continue;
+        }
+        let found = match after.strip_prefix('{') {
+            Some(braced) => split_expression(braced).and_then(|(found, tail)| Some((found, tail.strip_prefix('}')?))),
+            None => split_expression(after),
+        };
+        let value = found.and_then(|(expression, _)| evaluate(expression, variables, unset));
+        is_valid = value.is_some();
+        out.push_str(value.unwrap_or_default());
+        rest = found.map_or(after, |(_, tail)| tail);
+    }
+    is_valid.then(|| out + rest)
+}
+
+/// Splits `text` after a name and its optional operand, which extends to the next `}` or the end.
+fn split_expression(text: &str) -> Option<(&str, &str)> {
+    let (name, rest) = text.split_at(text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len()));
+    let has_operator = rest.strip_prefix(':').unwrap_or(rest).starts_with(['-', '?']);
+    let end = if has_operator { text.find('}').unwrap_or(text.len()) } else { name.len() };
+    is_name(name).then(|| text.split_at(end))
+}
+
+/// Returns the value of an expression, or `None` if a required variable is missing.
+fn evaluate<'a>(expression: &'a str, variables: &'a Environment, unset: &mut Vec<String>) -> Option<&'a str> {
+    // Docker searches for the operators in this order, also inside the operand of another one.
+    for operator in [":-", "-", ":?", "?"] {
+        if let Some((name, operand)) = expression.split_once(operator) {
+            let value = variables.get(name).filter(|value| !(operator.starts_with(':') && value.is_empty()));
+            return value.or(operator.ends_with('-').then_some(operand));
+        }
+    }
+    let value = variables.get(expression);
+    unset.extend(value.is_none().then(|| expression.to_owned()));
+    Some(value.unwrap_or_default())
 }
 
 /// Maximum nesting of variables inside defaults and replacements.
 const MAX_DEPTH: usize = 16;
 
+/// Expands the variables in `text` as Docker Compose does.
 fn expand(
     text: &str,
     variables: &Variables,
@@ -152,14 +262,14 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// Parses a `.env` file or an `env_file`. `file` is used in error messages.
+/// Parses a `.env` file. `file` is used in error messages.
 ///
 /// Each line is `NAME=VALUE`, with an optional `export` and shell-style quotes. A line with only
 /// `NAME` takes its value from `environment`.
 ///
 /// Unquoted and double-quoted values are interpolated with `environment` and the earlier lines. A
-/// value that refers to an unset variable is kept unchanged, because passwords can contain dollar
-/// signs.
+/// value with an unset variable or a stray `$` is kept unchanged, because passwords can contain
+/// dollar signs.
 pub fn parse_env_file(
     text: &str,
     file: &Path,
@@ -219,8 +329,11 @@ fn parse_env_value(raw: &str, variables: &Variables) -> Result<String, LineError
 
 fn expand_if_all_set(text: &str, variables: &Variables) -> Result<String, LineError> {
     let mut unset = Vec::new();
-    let expanded = interpolate(text, variables, &mut unset)?;
-    Ok(if unset.is_empty() { expanded } else { text.to_owned() })
+    match expand(text, variables, &mut unset, 0) {
+        Ok(expanded) if unset.is_empty() => Ok(expanded),
+        Ok(_) | Err(InterpolationError::StrayDollar(_)) => Ok(text.to_owned()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 #[cfg(test)]
@@ -232,7 +345,24 @@ mod tests {
     }
 
     fn interpolated(text: &str) -> Result<String, InterpolationError> {
-        interpolate(text, &variables(), &mut Vec::new())
+        expand(text, &variables(), &mut Vec::new(), 0)
+    }
+
+    #[test]
+    fn docker_stack_result_wins_and_is_flagged_if_compose_differs() {
+        let environment = Environment::new(variables(), Variables::new());
+        for (text, expected, differs) in [
+            ("${A}-${U:-d}$$", "1-d$", false),
+            ("${A:+y}", "y", false),
+            ("$A-b", "1", true),
+            ("${U:-${A}}", "${A}", true),
+            ("${A:?must be non-empty}", "empty", true),
+            ("$2y$A", "2y1", true),
+        ] {
+            let expansion = interpolate(text, &environment, &mut Vec::new()).unwrap();
+            assert_eq!((expansion.text.as_str(), expansion.differs_from_compose), (expected, differs), "{text}");
+        }
+        assert!(interpolate("$A$2y", &environment, &mut Vec::new()).is_err());
     }
 
     #[test]
@@ -252,7 +382,10 @@ mod tests {
             assert_eq!(interpolated(text).unwrap(), expected, "{text}");
         }
         let mut unset = Vec::new();
-        assert_eq!(interpolate("$U${V}", &variables(), &mut unset).unwrap(), "");
+        assert_eq!(
+            interpolate("$U${V}", &Environment::new(variables(), Variables::new()), &mut unset).unwrap().text,
+            ""
+        );
         assert_eq!(unset, ["U", "V"]);
     }
 

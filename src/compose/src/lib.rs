@@ -1,14 +1,18 @@
-//! Converts Compose files to the specs of the HTTP API, with the same names and labels as
-//! `docker stack`.
+//! Converts Compose files to the specs of the HTTP API.
 //!
 //! [`load()`] reads, interpolates and merges the files, and returns a [`Stack`]. It reads only
-//! local files and never contacts a cluster. Unsupported keys are reported: a key that `docker
-//! stack` also ignores causes a warning, and any other causes an error.
+//! local files and never contacts a cluster.
+//!
+//! A file that `docker stack deploy` accepts is never an error and gives the same specs, down to the
+//! order of lists and the presence of empty objects. Changing tools therefore replaces no task. The
+//! exception is a few keys that Docker ignores and peer applies, which a warning names. The
+//! reference is version 28 of the docker CLI, and `tests/integration/compose` compares with it.
 //!
 //! - `load` runs the steps below, and `context` holds the state that they share.
-//! - `document`, `interpolate` and `extends` turn the files into one untyped tree.
+//! - `document`, `yaml`, `interpolate`, `extends` and `merge` turn the files into one untyped tree.
 //! - `field` reads typed values from that tree, and keeps their paths for error messages.
-//! - `service`, `deploy`, `devices`, `volumes` and `resources` convert the tree to API types.
+//! - `service`, `deploy`, `devices`, `environment`, `ports`, `volumes` and `resources` convert the
+//!   tree to API types.
 //! - `error` defines the error types.
 //! - [`syntax`] parses the values that command-line flags also use.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate reads files")]
@@ -17,23 +21,28 @@ mod context;
 mod deploy;
 mod devices;
 mod document;
+mod environment;
 mod error;
 mod extends;
 mod field;
 mod interpolate;
 mod load;
+mod merge;
+mod ports;
 mod resources;
 mod service;
 pub mod syntax;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod yaml;
 
 pub use error::{ComposeError, ExtendsError, KeyError, LoadError, ReadError};
 pub use interpolate::{EnvFileError, InterpolationError, Variables};
 pub use load::{LoadOptions, Stack, load};
-pub use resources::{Content, FileKind, FileObject, Network};
+pub use resources::{Content, FileKind, FileObject, Network, is_predefined_network};
 pub use service::Service;
+pub use yaml::YamlError;
 
 /// Label with the name of the stack that owns an object.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";

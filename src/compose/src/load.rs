@@ -1,14 +1,15 @@
 //! The steps of loading a stack, from the files to the checked and ordered services.
 
-use crate::context::{Context, LoadReport};
-use crate::document::{merge, read_compose_file, read_text};
-use crate::error::{ComposeError, KeyError, LoadError};
+use crate::context::{Context, LoadReport, clean};
+use crate::document::{read_compose_file, read_text};
+use crate::error::{ComposeError, LoadError};
 use crate::field::{self, Field};
-use crate::interpolate::{self, Variables};
+use crate::interpolate::{self, Environment, Variables};
 use crate::resources::{self, FileKind, FileObject, Network};
 use crate::service::{self, Service};
-use crate::{extends, volumes};
+use crate::{extends, merge, volumes};
 use serde_json::{Map, Value};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// A stack loaded from Compose files.
@@ -16,9 +17,9 @@ use std::path::{Path, PathBuf};
 pub struct Stack {
     /// Networks that at least one service uses.
     pub networks: Vec<Network>,
-    /// Secrets that at least one service uses.
+    /// Secrets that the files define, and external ones that a service uses.
     pub secrets: Vec<FileObject>,
-    /// Configs that at least one service uses.
+    /// Configs that the files define, and external ones that a service uses.
     pub configs: Vec<FileObject>,
     /// Services, each after the services that it depends on.
     pub services: Vec<Service>,
@@ -44,38 +45,37 @@ pub struct LoadOptions<'a> {
 pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     let mut report = LoadReport::default();
     let first = options.files.first().ok_or(ComposeError::NoFile)?;
-    let current_dir = std::env::current_dir().unwrap_or_default();
-    let dir = if first == Path::new("-") { current_dir } else { parent_dir(first) };
-    let variables = load_variables(options, &dir)?;
+    let dir = clean(&current_dir(&options.environment).join(first).join(".."));
+    let variables = Environment::new(options.environment.clone(), read_env_files(options, &dir, &mut report)?);
+    let context = Context { stack: options.stack, dir: &dir, variables: &variables };
     let mut merged = Value::Object(Map::new());
     for file in options.files {
-        let mut value = read_compose_file(file, &variables, &mut report.unset)?;
-        extends::resolve(&mut value, file, &variables, &mut report.unset)?;
-        merge(&mut merged, value, "");
+        let mut value = read_compose_file(file, &variables, &mut report)?;
+        extends::resolve(&mut value, file, &variables, &mut report)?;
+        merge::merge_file(&mut merged, value, &context, &mut report);
     }
-    let context = Context { stack: options.stack, dir: &dir, variables: &variables };
     let stack = convert(&merged, options.profiles, &context, &mut report);
     // Report unknown keys first, because a misspelled key often causes the other errors.
     reject_unknown_keys(&report.unknown)?;
-    Ok(add_warnings(stack?, report))
+    let from_files = variables.used_from_files();
+    if options.env_files.is_empty() && !from_files.is_empty() {
+        report
+            .warn(".env", format!("using variables that docker stack deploy does not read: {}", from_files.join(", ")));
+    }
+    Ok(Stack { warnings: warnings(report), ..stack? })
 }
 
-fn parent_dir(file: &Path) -> PathBuf {
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned())
+/// Returns the working directory. Like Docker, it prefers `$PWD`, so that the source of a bind mount
+/// keeps the symbolic links through which the user entered the directory.
+fn current_dir(environment: &Variables) -> PathBuf {
+    let physical = std::env::current_dir().unwrap_or_default();
+    let is_current = |dir: &PathBuf| dir.is_absolute() && dir.canonicalize().is_ok_and(|dir| dir == physical);
+    environment.get("PWD").map(PathBuf::from).filter(is_current).unwrap_or(physical)
 }
 
 /// Valid Compose keys that `peer` does not support.
-const NOT_SUPPORTED: [&str; 8] = [
-    "include",
-    "volumes_from",
-    "credential_spec",
-    "isolation",
-    "device_cgroup_rules",
-    "storage_opt",
-    "runtime",
-    "blkio_config",
-];
+const NOT_SUPPORTED: [&str; 6] =
+    ["include", "volumes_from", "device_cgroup_rules", "storage_opt", "runtime", "blkio_config"];
 
 /// Returns one error that lists all unknown keys, if there are any.
 fn reject_unknown_keys(keys: &[(String, Option<String>)]) -> Result<(), LoadError> {
@@ -92,37 +92,36 @@ fn reject_unknown_keys(keys: &[(String, Option<String>)]) -> Result<(), LoadErro
     Err(LoadError(keys.iter().cloned().map(error).collect()))
 }
 
-fn add_warnings(mut stack: Stack, mut report: LoadReport) -> Stack {
-    for path in &report.ignored_builds {
-        stack.warnings.push(format!(
-            "{path}.build: not supported: nothing is built, and the nodes pull {path}.image from the registry"
-        ));
+fn warnings(mut report: LoadReport) -> Vec<String> {
+    report.applied.dedup();
+    for (paths, text) in [
+        (report.applied, "applying options that docker stack deploy ignores, so changing tools replaces the tasks"),
+        (report.ignored, "ignoring options that have no effect in a cluster"),
+    ] {
+        report.warnings.extend((!paths.is_empty()).then(|| format!("{text}: {}", paths.join(", "))));
     }
-    if !report.ignored.is_empty() {
-        stack
-            .warnings
-            .push(format!("ignoring options that have no effect in a cluster: {}", report.ignored.join(", ")));
-    }
-    report.unset.sort();
-    report.unset.dedup();
-    stack
-        .warnings
-        .extend(report.unset.iter().map(|name| format!("the variable {name} is not set: using an empty string")));
-    stack
+    let unset: BTreeSet<String> = report.unset.into_iter().collect();
+    report.warnings.extend(unset.iter().map(|name| format!("the variable {name} is not set: using an empty string")));
+    report.warnings.dedup();
+    report.warnings
 }
 
-/// Loads the variables for interpolation. The process environment overrides the environment files.
-fn load_variables(options: &LoadOptions<'_>, dir: &Path) -> Result<Variables, ComposeError> {
-    let mut files: Vec<PathBuf> = options.env_files.to_vec();
-    if files.is_empty() && dir.join(".env").is_file() {
-        files.push(dir.join(".env"));
-    }
+/// Returns the variables of the files in `options.env_files`, or else those of `.env` in `dir`.
+fn read_env_files(options: &LoadOptions<'_>, dir: &Path, report: &mut LoadReport) -> Result<Variables, ComposeError> {
+    let read = |file: &Path| -> Result<Vec<(String, String)>, ComposeError> {
+        let text = read_text(file).map_err(ComposeError::ReadEnvFile)?;
+        Ok(interpolate::parse_env_file(&text, file, &options.environment)?)
+    };
     let mut variables = Variables::new();
-    for file in files {
-        let text = read_text(&file).map_err(ComposeError::ReadEnvFile)?;
-        variables.extend(interpolate::parse_env_file(&text, &file, &options.environment)?);
+    for file in options.env_files {
+        variables.extend(read(file)?);
     }
-    variables.extend(options.environment.clone());
+    if options.env_files.is_empty() && dir.join(".env").is_file() {
+        match read(&dir.join(".env")) {
+            Ok(entries) => variables.extend(entries),
+            Err(error) => report.warnings.push(format!("{error}; ignoring the file, as docker stack deploy does")),
+        }
+    }
     Ok(variables)
 }
 
@@ -162,35 +161,44 @@ fn convert(
         return Err(LoadError(errors));
     }
     if services.is_empty() {
-        return Err(ComposeError::NoServices.into());
-    }
-    // Unused resources are not created.
-    networks.retain(|network| used.networks.contains(&network.short_name));
-    secrets.retain(|file| used.secrets.contains(&file.short_name));
-    configs.retain(|file| used.configs.contains(&file.short_name));
-    let is_defined = |name: &str| services.iter().any(|service| service.short_name == name);
-    for service in &services {
-        if let Some(missing) = service.depends_on.iter().find(|name| !is_defined(name)) {
-            let path = format!("services.{}.depends_on", service.short_name);
-            return Err(ComposeError::Key(path, KeyError::UndefinedService(missing.clone())).into());
+        if !section("services").map()?.is_empty() {
+            return Err(ComposeError::NoServices.into());
         }
+        report.warnings.push("the files define no services".to_owned());
     }
-    Ok(Stack { networks, secrets, configs, services: sort_by_dependencies(services)?, warnings: Vec::new() })
+    // As in Docker, unused secrets and configs are created, but unused networks are not.
+    networks.retain(|network| used.networks.contains(&network.short_name));
+    secrets.retain(|file| file.content.is_some() || used.secrets.contains(&file.short_name));
+    configs.retain(|file| file.content.is_some() || used.configs.contains(&file.short_name));
+    Ok(Stack { networks, secrets, configs, services: sort_by_dependencies(services, report), warnings: Vec::new() })
 }
 
-/// Sorts the services by name, except that each comes after its dependencies. Fails on a cycle.
-fn sort_by_dependencies(mut remaining: Vec<Service>) -> Result<Vec<Service>, ComposeError> {
+/// Sorts the services by name, except that each comes after its dependencies. Removes dependencies
+/// that are undefined or that close a cycle, because Docker accepts both.
+fn sort_by_dependencies(mut remaining: Vec<Service>, report: &mut LoadReport) -> Vec<Service> {
+    let mut ignore = |service: &mut Service, dependency: &str, reason: &str| {
+        service.depends_on.remove(dependency);
+        report.warn(&format!("services.{}.depends_on", service.short_name), format!("ignoring {dependency}: {reason}"));
+    };
     remaining.sort_by(|a, b| a.short_name.cmp(&b.short_name));
-    let mut sorted: Vec<Service> = Vec::new();
-    while !remaining.is_empty() {
-        let ready =
-            remaining.iter().position(|s| s.depends_on.iter().all(|name| sorted.iter().any(|d| d.short_name == *name)));
-        let Some(index) = ready else {
-            return Err(ComposeError::DependencyCycle(
-                remaining.into_iter().map(|service| service.short_name).collect(),
-            ));
-        };
-        sorted.push(remaining.remove(index));
+    let names: BTreeSet<String> = remaining.iter().map(|service| service.short_name.clone()).collect();
+    for service in &mut remaining {
+        for name in &service.depends_on - &names {
+            ignore(service, &name, "the stack has no such service");
+        }
     }
-    Ok(sorted)
+    let mut sorted = Vec::new();
+    while !remaining.is_empty() {
+        let blocker =
+            |index: usize| remaining.iter().position(|other| remaining[index].depends_on.contains(&other.short_name));
+        if let Some(index) = (0..remaining.len()).find(|index| blocker(*index).is_none()) {
+            sorted.push(remaining.remove(index));
+            continue;
+        }
+        // Every service is blocked, so a walk of this length along the dependencies ends in a cycle.
+        let index = (0..remaining.len()).fold(0, |index, _| blocker(index).unwrap_or(index));
+        let dependency = remaining[blocker(index).unwrap_or(index)].short_name.clone();
+        ignore(&mut remaining[index], &dependency, "the dependencies form a cycle");
+    }
+    sorted
 }

@@ -4,7 +4,7 @@ use crate::NAMESPACE_LABEL;
 use crate::context::{Context, LoadReport};
 use crate::error::{ComposeError, KeyError, ReadError};
 use crate::field::Field;
-use peer_api_types::{Ipam, IpamConfig, NetworkCreateRequest, Scope};
+use peer_api_types::{Driver, Ipam, IpamConfig, NetworkCreateRequest, omit_empty};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -17,6 +17,12 @@ pub struct Network {
     pub name: String,
     /// Body of the create request. `None` for an external network, which must already exist.
     pub create: Option<NetworkCreateRequest>,
+}
+
+/// Returns true if the engine provides the network with this name. Such a network has no aliases,
+/// and a deploy does not look it up.
+pub fn is_predefined_network(name: &str) -> bool {
+    ["default", "bridge", "host", "none"].contains(&name) || name.starts_with("container:")
 }
 
 /// The type of a [`FileObject`].
@@ -62,6 +68,8 @@ pub struct Content {
     pub labels: BTreeMap<String, String>,
     /// The raw content.
     pub data: Vec<u8>,
+    /// The plugin that provides the content of a secret. `data` is then empty.
+    pub driver: Option<Driver>,
     /// The template driver, if the content is a template.
     pub template_driver: Option<String>,
 }
@@ -79,11 +87,11 @@ pub fn resolve_name(
     field: &Field<'_>,
     context: &Context<'_>,
 ) -> Result<(String, bool), ComposeError> {
-    let explicit_name = field.optional("name", Field::text)?;
+    let explicit_name = field.non_empty("name")?;
     match field.get("external") {
         // Legacy syntax: `external: {name: x}`.
         Some(external) if external.value.is_object() => {
-            let name = external.optional("name", Field::text)?;
+            let name = external.non_empty("name")?;
             Ok((name.or(explicit_name).unwrap_or_else(|| short_name.to_owned()), true))
         }
         Some(external) if external.boolean()? => Ok((explicit_name.unwrap_or_else(|| short_name.to_owned()), true)),
@@ -127,12 +135,11 @@ pub fn networks(
         }
         let create = NetworkCreateRequest {
             name: Some(name.clone()),
-            driver: Some(field.optional("driver", Field::text)?.unwrap_or_else(|| "overlay".to_owned())),
-            scope: Some(Scope::Swarm),
+            driver: Some(field.non_empty("driver")?.unwrap_or_else(|| "overlay".to_owned())),
             options: field.optional("driver_opts", Field::labels)?,
             internal: field.optional("internal", Field::boolean)?,
             attachable: field.optional("attachable", Field::boolean)?,
-            ipam: field.optional("ipam", |field| ipam(field, report))?,
+            ipam: field.optional("ipam", |field| ipam(field, report))?.and_then(omit_empty),
             labels: Some(labels_with_namespace(&field, context)?),
             ..NetworkCreateRequest::default()
         };
@@ -143,7 +150,7 @@ pub fn networks(
 
 fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError> {
     field.check_keys(&["driver", "config"], &["options"], report)?;
-    let driver = field.optional("driver", Field::text)?.unwrap_or_else(|| "default".to_owned());
+    let driver = field.non_empty("driver")?;
     let mut configs = Vec::new();
     for config in field.optional_items("config")? {
         config.check_keys(&["subnet", "gateway", "ip_range", "aux_addresses"], &[], report)?;
@@ -156,7 +163,7 @@ fn ipam(field: &Field<'_>, report: &mut LoadReport) -> Result<Ipam, ComposeError
         subnet.set_auxiliary_addresses(config.optional("aux_addresses", Field::labels)?.unwrap_or_default());
         configs.push(subnet);
     }
-    Ok(Ipam { driver: Some(driver), config: Some(configs), ..Ipam::default() })
+    Ok(Ipam { driver, config: omit_empty(configs), ..Ipam::default() })
 }
 
 /// Converts the `secrets` or `configs` section and reads the content of each entry.
@@ -168,18 +175,21 @@ pub fn file_objects(
 ) -> Result<Vec<FileObject>, ComposeError> {
     let mut files = Vec::new();
     for (short_name, field) in section.entries()? {
-        field.check_keys(
-            &["name", "external", "file", "environment", "content", "labels", "template_driver"],
-            &[],
-            report,
-        )?;
+        let mut known = vec!["name", "external", "file", "environment", "content", "labels", "template_driver"];
+        if kind == FileKind::Secret {
+            known.extend(["driver", "driver_opts"]);
+        }
+        field.check_keys(&known, &[], report)?;
+        let options = field.optional("driver_opts", Field::labels)?;
+        let driver = field.non_empty("driver")?.map(|name| Driver { name: Some(name), options, ..Driver::default() });
         let (name, external) = resolve_name(short_name, &field, context)?;
         let content = match external {
             true => None,
             false => Some(Content {
                 labels: labels_with_namespace(&field, context)?,
-                data: read_content(&field, kind, context)?,
-                template_driver: field.optional("template_driver", Field::text)?,
+                data: if driver.is_some() { Vec::new() } else { read_content(&field, kind, context)? },
+                driver,
+                template_driver: field.non_empty("template_driver")?,
             }),
         };
         files.push(FileObject { short_name: short_name.to_owned(), name, content });
@@ -196,7 +206,7 @@ fn read_content(field: &Field<'_>, kind: FileKind, context: &Context<'_>) -> Res
         let variable = name.text()?;
         let value = context.variables.get(&variable);
         return value
-            .map(|value| value.clone().into_bytes())
+            .map(|value| value.as_bytes().to_vec())
             .ok_or_else(|| name.error(KeyError::UnsetVariable(variable)));
     }
     match field.get("content").filter(|_| kind == FileKind::Config) {

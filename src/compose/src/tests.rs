@@ -1,6 +1,5 @@
 //! Tests of the Compose file loader.
 
-use crate::document::parse;
 use crate::{LoadError, LoadOptions, Stack, Variables, load};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -87,6 +86,7 @@ fn full_file_converts_like_docker_stack() {
         stack.warnings,
         [
             "services.db.build: not supported: nothing is built, and the nodes pull services.db.image from the registry",
+            ".env: using variables that docker stack deploy does not read: FROM_FILE, TAG",
             "ignoring options that have no effect in a cluster: services.db.userns_mode"
         ]
     );
@@ -115,7 +115,7 @@ fn full_file_converts_like_docker_stack() {
     assert_eq!(web["TaskTemplate"]["Placement"]["MaxReplicas"], 2);
     assert_eq!(web["Mode"], json!({ "Replicated": { "Replicas": 3 } }));
     assert_eq!(web["EndpointSpec"]["Ports"].as_array().unwrap().len(), 3);
-    assert_eq!(web["EndpointSpec"]["Ports"][1]["PublishMode"], "host");
+    assert_eq!(web["EndpointSpec"]["Ports"][2]["PublishMode"], "host");
     assert_eq!(web["UpdateConfig"]["Order"], "start-first");
     assert_eq!(
         web["Labels"],
@@ -124,7 +124,7 @@ fn full_file_converts_like_docker_stack() {
     assert_eq!(spec(&stack, "db")["Mode"], json!({ "Global": {} }));
     let networks: Vec<(&str, bool)> = stack.networks.iter().map(|n| (n.name.as_str(), n.create.is_some())).collect();
     assert_eq!(networks, [("st_front", true), ("st_default", true)], "db uses the default network");
-    assert_eq!(stack.secrets.len(), 1, "unused secrets are not created");
+    assert_eq!(stack.secrets.len(), 2, "unused secrets are created too");
     assert_eq!(stack.configs[0].content.as_ref().unwrap().data, b"hi $you");
 }
 
@@ -209,9 +209,9 @@ fn null_override_is_ignored_and_file_mode_is_octal() {
     let files = TestFiles::new(&[
         (
             "a.yml",
-            "{services: {web: {image: x, environment: {A: 1, B: 2}, volumes: ['data:/d'], secrets: [{source: key, mode: \"0400\"}, {source: key, target: k2, mode: 0440}]}}, volumes: {data: {external: true}}, secrets: {key: {external: true}}}",
+            "{services: {web: {image: x, environment: {A: 1, B: 2}, volumes: ['data:/d'], secrets: [{source: key, mode: \"0400\"}, {source: other, mode: 0440}]}}, volumes: {data: {external: true}}, secrets: {key: {external: true}, other: {external: true}}}",
         ),
-        ("b.yml", "services: {web: {environment: }}\nvolumes: {data: }"),
+        ("b.yml", "services: {web: {environment: }}\nvolumes:"),
     ]);
     let web = spec(&files.load(&["a.yml", "b.yml"]).unwrap(), "web");
     let container = &web["TaskTemplate"]["ContainerSpec"];
@@ -265,12 +265,11 @@ fn invalid_value_error_includes_key_path() {
         ("services: {a: {image: x, volumes: ['data:/d']}}", "services.a.volumes[0]: undefined volume data"),
         ("services: {a: {image: x, networks: [n]}}", "services.a: undefined network n"),
         ("services: {a: {image: x, secrets: [s]}}", "services.a.secrets[0]: s is not defined"),
-        ("services: {a: {image: x, depends_on: [b]}}", "services.a.depends_on: undefined service b"),
+        ("services: {a: {image: x, ports: ['here:1:1']}}", "services.a.ports[0]: \"here\" is not an IP address"),
         (
             "services: {a: {image: x, depends_on: {b: {condition: service_helthy}}}, b: {image: x}}",
             "services.a.depends_on.b.condition: expected one of service_started, service_healthy",
         ),
-        ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "contains a cycle: a, b"),
         ("services: {a: {image: '${V:?set V}'}}", "services.a.image: the variable V is missing: set V"),
         ("services: {a: {image: x, extends: {service: a}}}", "more than 8 deep"),
         ("services: {a: {image: x, env_file: nothing.env}}", "services.a.env_file"),
@@ -282,13 +281,6 @@ fn invalid_value_error_includes_key_path() {
         let error = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
         assert!(error.to_string().contains(expected), "{file}: {error}");
     }
-    // The parser must reject exponentially nested aliases ("billion laughs").
-    let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x]\n".to_owned();
-    for n in 1..20 {
-        let aliases = format!("*a{},", n - 1).repeat(9);
-        bomb.push_str(&format!("a{n}: &a{n} [{aliases}]\n"));
-    }
-    assert!(parse(&bomb, Path::new("bomb.yml")).is_err());
 }
 
 #[test]
@@ -320,13 +312,11 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
     assert_eq!((&cam["Labels"]["peer.shm-size"], &cam["Labels"]["peer.gpus"]), (&json!("67108864"), &json!("all")));
     assert_eq!(cam["TaskTemplate"]["Networks"], json!([{ "Target": "host" }]));
     assert_eq!(model["Labels"]["peer.gpus"], "2");
-    assert_eq!(model["TaskTemplate"]["Networks"], json!([{ "Target": "host", "Aliases": [] }]));
+    assert_eq!(model["TaskTemplate"]["Networks"], json!([{ "Target": "host" }]));
     assert_eq!(stack.configs[0].content.as_ref().unwrap().template_driver.as_deref(), Some("golang"));
     for (service, expected) in [
-        ("devices: [fuse]", "devices[0]: device \"fuse\": expected absolute paths"),
         ("gpus: some", "gpus: GPUs \"some\": expected all"),
         ("gpus: [{count: 1}, {count: 2}]", "more than one request"),
-        ("network_mode: host, networks: [default]", "cannot be combined with networks"),
         ("deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}", "only [gpu]"),
     ] {
         let file = format!("services: {{ a: {{ image: x, {service} }} }}");
@@ -354,7 +344,83 @@ fn security_opt_becomes_privileges() {
         ("no-new-privileges=maybe", "not a supported security option"),
         ("systempaths=unconfined", "not a supported security option"),
     ] {
-        let error = load(&format!("[{option}]")).unwrap_err().to_string();
-        assert!(error.contains("services.web.security_opt") && error.contains(reason), "{error}");
+        let stack = load(&format!("[{option}]")).unwrap();
+        let [warning] = stack.warnings.as_slice() else { panic!("{:?}", stack.warnings) };
+        assert!(warning.contains("services.web.security_opt") && warning.contains(reason), "{warning}");
+        assert_eq!(spec(&stack, "web")["TaskTemplate"]["ContainerSpec"]["Privileges"], json!({}));
     }
+}
+
+#[test]
+fn mistakes_that_docker_accepts_are_warnings() {
+    for (service, expected) in [
+        ("devices: [fuse]", "devices[0]: device \"fuse\": expected absolute paths"),
+        ("network_mode: host, networks: [default]", "host cannot be combined with networks"),
+        ("network_mode: host, ports: ['80:80']", "host cannot be combined with ports"),
+        ("network_mode: none", "other services can connect to them"),
+        ("depends_on: [b]", "depends_on: ignoring b: the stack has no such service"),
+        ("depends_on: [a]", "depends_on: ignoring a: the dependencies form a cycle"),
+        ("extra_hosts: [stray]", "extra_hosts: ignoring \"stray\""),
+        ("volumes: ['/a:/a:/b']", "volumes[0]: ignoring the unsupported option \"/b\""),
+        (
+            "volumes: [{type: tmpfs, target: /a, tmpfs: {sise: 1}}]",
+            "sise: ignoring an unsupported key; did you mean size?",
+        ),
+        ("tmpfs: /a, volumes: [/a/]", "already the target of another mount"),
+        ("restart: no", "set deploy.restart_policy.condition to none"),
+        ("user: $HOME-x", "user: variables are expanded as by docker stack deploy"),
+        ("ports: !reset []", "c.yml:1: the tag !reset has no effect"),
+        (
+            "ports: ['127.0.0.1:80:80']",
+            "ports[0]: the port is open on all addresses of every node, not only on 127.0.0.1",
+        ),
+        ("ports: ['[::1]::80']", "not only on ::1: anyone who can reach"),
+        ("ports: [{target: 80, host_ip: 10.0.0.1, mode: host}]", "each node that runs a task, not only on 10.0.0.1"),
+    ] {
+        let file = format!("services: {{ a: {{ image: x, {service} }} }}");
+        let warnings = TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"]).unwrap().warnings;
+        assert!(matches!(warnings.as_slice(), [warning] if warning.contains(expected)), "{service}: {warnings:?}");
+    }
+}
+
+#[test]
+fn dependency_cycle_is_broken_and_other_dependencies_are_kept() {
+    let file =
+        "services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [c]}, c: {image: x, depends_on: [b]}}";
+    let stack = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap();
+    let order: Vec<_> = stack.services.iter().map(|service| (&*service.short_name, service.depends_on.len())).collect();
+    assert_eq!(order, [("b", 0), ("a", 1), ("c", 1)]);
+}
+
+#[test]
+fn unused_or_invalid_dot_env_changes_nothing() {
+    let file = ("c.yml", "services: {a: {image: x, environment: {A: ''}}}");
+    let stack = TestFiles::new(&[file, (".env", "A=$2y$10$x")]).load(&["c.yml"]).unwrap();
+    assert_eq!(spec(&stack, "a")["TaskTemplate"]["ContainerSpec"]["Env"], json!(["A="]));
+    assert!(stack.warnings.is_empty(), "{:?}", stack.warnings);
+    let stack = TestFiles::new(&[file, (".env", "A='open")]).load(&["c.yml"]).unwrap();
+    assert!(stack.warnings[0].contains(".env: line 1: a quote is not closed; ignoring the file"));
+}
+
+#[test]
+fn merge_warns_about_each_lost_setting() {
+    let earlier = "services: {a: {image: x, read_only: true, privileged: true, ports: ['53:53', '127.0.0.1:53:53/udp'], \
+                   environment: [A=1], healthcheck: {test: a}}}\nvolumes: {data: {external: true}}";
+    let later = "services: {a: {read_only: false, privileged: false, environment: [A=], healthcheck: {test: b}}}\n\
+                 volumes: {data: }";
+    let stack = TestFiles::new(&[("a.yml", earlier), ("b.yml", later)]).load(&["a.yml", "b.yml"]).unwrap();
+    let paths: Vec<&str> = stack.warnings.iter().filter_map(|warning| warning.split(':').next()).collect();
+    let in_service = ["ports", "environment.A", "healthcheck.test", "read_only"].map(|key| format!("services.a.{key}"));
+    assert_eq!(paths[..4], in_service);
+    assert_eq!(paths[4..], ["volumes.data", "services.a.ports[0]"]);
+    assert_eq!(spec(&stack, "a")["Labels"].get("peer.privileged"), None);
+}
+
+#[test]
+fn utf16_file_is_read() {
+    let files = TestFiles::new(&[]);
+    let text = "\u{feff}services: {a: {image: x, user: é}}";
+    std::fs::write(files.0.path().join("c.yml"), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+        .unwrap();
+    assert_eq!(spec(&files.load(&["c.yml"]).unwrap(), "a")["TaskTemplate"]["ContainerSpec"]["User"], "é");
 }

@@ -16,7 +16,7 @@ use peer_api_types::{
     CreateResponse, ErrorCode, Ipam, Network, NetworkCreateRequest, NetworkCreateResponse, Object, ObjectSpec,
     RenewResponse, Service, ServiceSpec, UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
-use peer_compose::{DEPLOY_STAMP_LABEL, FileKind, FileObject, IMAGE_LABEL, Stack};
+use peer_compose::{DEPLOY_STAMP_LABEL, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network};
 use std::collections::BTreeMap;
 
 /// Maps the name of each secret and config to its current version.
@@ -24,6 +24,14 @@ use std::collections::BTreeMap;
 pub struct ObjectVersions {
     secrets: BTreeMap<String, ObjectVersion>,
     configs: BTreeMap<String, ObjectVersion>,
+}
+
+impl ObjectVersions {
+    /// Returns the id and the full name of the current version.
+    fn get(&self, kind: FileKind, name: &str) -> Option<(&str, &str)> {
+        let versions = if kind == FileKind::Secret { &self.secrets } else { &self.configs };
+        versions.get(name).map(|version| (&*version.id, &*version.name))
+    }
 }
 
 /// One version of a secret or config.
@@ -55,15 +63,10 @@ pub async fn ensure_resources(
     console: &mut Console,
 ) -> Result<ObjectVersions, CliError> {
     for network in &stack.networks {
-        if network_exists(network, client, console).await? {
+        if is_predefined_network(&network.name) || network_exists(network, client, console).await? {
             continue;
         }
         let Some(create) = &network.create else {
-            if ["bridge", "none"].contains(&network.name.as_str()) {
-                let (key, name) = (&network.short_name, &network.name);
-                return Err(CliError::new(format!("networks.{key}: services cannot use the engine's {name} network"))
-                    .hint("use a network of the stack, or the host network"));
-            }
             return Err(CliError::new(format!(
                 "network {:?} is declared as external, but could not be found",
                 network.name
@@ -154,6 +157,7 @@ async fn ensure_object(
     let mut spec = ObjectSpec {
         labels: Some(content.labels.clone()),
         data: Some(STANDARD.encode(&content.data)),
+        driver: content.driver.clone(),
         ..ObjectSpec::default()
     };
     spec.set_template_driver(content.template_driver.clone());
@@ -188,23 +192,6 @@ async fn ensure_object(
     }
 }
 
-/// Returns the service's spec with the ids and versioned names of its secrets and configs filled
-/// in.
-fn spec_with_object_ids(service: &peer_compose::Service, objects: &ObjectVersions) -> ServiceSpec {
-    let mut spec = service.spec.clone();
-    let container = spec.container_mut();
-    let secrets =
-        container.secrets.iter_mut().flatten().map(|entry| (&mut entry.id, &mut entry.name, &objects.secrets));
-    let configs =
-        container.configs.iter_mut().flatten().map(|entry| (&mut entry.id, &mut entry.name, &objects.configs));
-    for (id, name, versions) in secrets.chain(configs) {
-        if let Some(version) = name.as_ref().and_then(|name| versions.get(name)) {
-            (*id, *name) = (Some(version.id.clone()), Some(version.name.clone()));
-        }
-    }
-    spec
-}
-
 /// Creates the service, or updates `old` if needed. `stamp` identifies this deploy.
 pub async fn deploy_service(
     service: &peer_compose::Service,
@@ -215,9 +202,8 @@ pub async fn deploy_service(
     client: &Client,
     console: &mut Console,
 ) -> Result<DeployedService, CliError> {
-    let mut spec = spec_with_object_ids(service, objects);
-    let auth =
-        if compose.with_registry_auth { image::stored_auth(&image::with_default_tag(spec.image()))? } else { None };
+    let mut spec = service.spec_with_ids(|kind, name| objects.get(kind, name));
+    let auth = if compose.with_registry_auth { image::stored_auth(spec.image())? } else { None };
     pin_image(&mut spec, old, compose.resolve_image, client, console).await;
     let outcome = |id: &str, pending: bool, changed: bool| DeployedService {
         id: id.to_owned(),
@@ -260,8 +246,8 @@ pub async fn deploy_service(
     Ok(outcome(&old.id, pending, true))
 }
 
-/// Pins the image to a digest according to `--resolve-image`. With `changed`, the old digest is
-/// kept while the file names the same image.
+/// Pins the image to a digest according to `--resolve-image`. With `changed` and `never`, the old
+/// digest is kept while the file names the same image.
 async fn pin_image(
     spec: &mut ServiceSpec,
     old: Option<&Service>,
@@ -269,17 +255,15 @@ async fn pin_image(
     client: &Client,
     console: &mut Console,
 ) {
-    let same_image = old.is_some_and(|old| old.spec.label(IMAGE_LABEL) == Some(spec.image()));
+    let same_image = old.is_some_and(|old| old.spec.label(IMAGE_LABEL) == spec.label(IMAGE_LABEL));
     let old_image = old.map_or("", |old| old.spec.image());
     match resolve {
-        ResolveImage::Never => {}
-        ResolveImage::Changed if same_image && !old_image.is_empty() => {
+        ResolveImage::Changed | ResolveImage::Never if same_image && !old_image.is_empty() => {
             spec.container_mut().image = Some(old_image.to_owned());
         }
+        ResolveImage::Never => {}
         _ => {
-            let tagged = image::with_default_tag(spec.image());
-            let stored = image::stored_auth(&tagged).ok().flatten();
-            spec.container_mut().image = Some(tagged);
+            let stored = image::stored_auth(spec.image()).ok().flatten();
             if let Err(warning) = image::pin_digest(client, spec, stored.as_deref()).await {
                 // Warn once per image rather than once per service.
                 console.note_once(&warning.to_string());

@@ -6,7 +6,7 @@ use super::{DiffArgs, apply, deployed_services};
 use crate::client::{Client, no_such};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::image::{familiar_name, with_default_tag};
+use crate::image::familiar_name;
 use crate::network::network_names;
 use crate::spec_diff::{Difference, differences};
 use base64::Engine;
@@ -95,6 +95,9 @@ async fn content_differs(
     if old_driver != content.template_driver.as_deref().unwrap_or_default() {
         return Ok(true);
     }
+    if content.driver.is_some() {
+        return Ok(false);
+    }
     let data = STANDARD.encode(&content.data);
     if kind == FileKind::Config {
         return Ok(existing.spec.data.unwrap_or_default() != data);
@@ -127,7 +130,7 @@ fn without_versions(mut spec: ServiceSpec) -> ServiceSpec {
 /// Copies the pinned image from `old` if both specs name the same tag, so that the digest is not
 /// reported as a change.
 fn ignore_digest(mut new: ServiceSpec, old: &ServiceSpec) -> ServiceSpec {
-    if familiar_name(&with_default_tag(new.image())) == familiar_name(old.image()) {
+    if familiar_name(new.image()) == familiar_name(old.image()) {
         new.container_mut().image = Some(old.image().to_owned());
     }
     new
@@ -173,16 +176,45 @@ mod tests {
     }
 
     #[test]
+    fn swarm_form_of_a_spec_equals_the_submitted_form() {
+        let secret = |target: &str| json!({ "SecretName": "s", "File": { "Name": target } });
+        let submitted = json!({
+            "Mode": { "Replicated": {} }, "UpdateConfig": { "Parallelism": 1, "Delay": 0, "FailureAction": "Pause" },
+            "EndpointSpec": { "Ports": [{ "TargetPort": 2 }, { "TargetPort": 1, "Protocol": "UDP" }] },
+            "TaskTemplate": { "RestartPolicy": {}, "ContainerSpec": {
+                "Secrets": [secret("a"), secret("b")],
+                "Mounts": [{ "Type": "bind", "BindOptions": {}, "Consistency": "cached" }],
+            } },
+        });
+        let port = |target, protocol| json!({ "TargetPort": target, "Protocol": protocol, "PublishMode": "ingress" });
+        let stored = json!({
+            "Mode": { "Replicated": { "Replicas": 1 } },
+            "UpdateConfig": { "Parallelism": 1, "FailureAction": "pause", "Order": "stop-first", "MaxFailureRatio": 0 },
+            "EndpointSpec": { "Mode": "vip", "Ports": [port(1, "udp"), port(2, "tcp")] },
+            "TaskTemplate": { "RestartPolicy": { "Condition": "any", "MaxAttempts": 0 }, "ContainerSpec": {
+                "Isolation": "default", "Secrets": [secret("b"), secret("a")],
+                "Mounts": [{ "Type": "bind", "BindOptions": { "Propagation": "rprivate" } }],
+            } },
+        });
+        assert_eq!(changes(&from_json(stored), &from_json(submitted), &BTreeMap::new()), [""; 0]);
+    }
+
+    #[test]
     fn explicit_zero_or_empty_value_differs_from_default() {
         let no_networks = BTreeMap::new();
         let implicit = json!({ "TaskTemplate": { "RestartPolicy": { "Condition": "any" } } });
         let mut explicit = implicit.clone();
         explicit["TaskTemplate"]["RestartPolicy"]["Delay"] = json!(0);
         explicit["Labels"] = json!({ "marked": "" });
+        explicit["TaskTemplate"]["LogDriver"] = json!({ "Options": { "tag": "" } });
         let (implicit, explicit) = (from_json(implicit), from_json(explicit));
         assert_eq!(
             changes(&implicit, &explicit, &no_networks),
-            ["Labels.marked: -> \"\"", "TaskTemplate.RestartPolicy.Delay: -> 0"]
+            [
+                "Labels.marked: -> \"\"",
+                "TaskTemplate.LogDriver.Options.tag: -> \"\"",
+                "TaskTemplate.RestartPolicy.Delay: -> 0"
+            ]
         );
         assert!(changes(&explicit, &explicit, &no_networks).is_empty());
     }

@@ -12,7 +12,7 @@ use peer_api_types::{NetworkCreateResponse, Warnings};
 ///
 /// A `[]` suffix means that list indexes are the same in both, so the index is shown. A path must
 /// come before any path that is a prefix of it.
-const COMPOSE_KEYS: [(&str, &str); 76] = [
+const COMPOSE_KEYS: [(&str, &str); 77] = [
     ("Name", ""),
     ("Labels.peer.devices", "devices"),
     ("Labels.peer.privileged", "privileged"),
@@ -30,6 +30,7 @@ const COMPOSE_KEYS: [(&str, &str); 76] = [
     ("TaskTemplate.ContainerSpec.Hostname", "hostname"),
     ("TaskTemplate.ContainerSpec.Dir", "working_dir"),
     ("TaskTemplate.ContainerSpec.User", "user"),
+    ("TaskTemplate.ContainerSpec.Isolation", "isolation"),
     ("TaskTemplate.ContainerSpec.Init", "init"),
     ("TaskTemplate.ContainerSpec.TTY", "tty"),
     ("TaskTemplate.ContainerSpec.ReadOnly", "read_only"),
@@ -50,12 +51,12 @@ const COMPOSE_KEYS: [(&str, &str); 76] = [
     ("TaskTemplate.ContainerSpec.DNSConfig.Options", "dns_opt[]"),
     ("TaskTemplate.ContainerSpec.DNSConfig.Nameservers", "dns[]"),
     ("TaskTemplate.ContainerSpec.DNSConfig", "dns"),
-    ("TaskTemplate.ContainerSpec.Secrets", "secrets[]"),
-    ("TaskTemplate.ContainerSpec.Configs", "configs[]"),
+    ("TaskTemplate.ContainerSpec.Secrets", "secrets"),
+    ("TaskTemplate.ContainerSpec.Configs", "configs"),
     ("TaskTemplate.ContainerSpec.Sysctls", "sysctls"),
     ("TaskTemplate.ContainerSpec.Ulimits", "ulimits"),
-    ("TaskTemplate.ContainerSpec.CapabilityAdd", "cap_add[]"),
-    ("TaskTemplate.ContainerSpec.CapabilityDrop", "cap_drop[]"),
+    ("TaskTemplate.ContainerSpec.CapabilityAdd", "cap_add"),
+    ("TaskTemplate.ContainerSpec.CapabilityDrop", "cap_drop"),
     ("TaskTemplate.ContainerSpec.Privileges", "security_opt"),
     ("TaskTemplate.ContainerSpec.OomScoreAdj", "oom_score_adj"),
     ("TaskTemplate.Resources.Limits.NanoCPUs", "deploy.resources.limits.cpus"),
@@ -214,7 +215,7 @@ mod tests {
             ("TaskTemplate.ContainerSpec.Image: \"A\" is none", "services.web.image: \"A\" is none"),
             ("EndpointSpec.Ports[1].TargetPort: want 1", "services.web.ports: target: want 1"),
             ("EndpointSpec.Ports: port '80' is taken", "services.web.ports: port '80' is taken"),
-            ("TaskTemplate.ContainerSpec.Secrets[1].File.Name: no", "services.web.secrets[1]: target: no"),
+            ("TaskTemplate.ContainerSpec.Secrets[1].File.Name: no", "services.web.secrets: target: no"),
             ("TaskTemplate.ContainerSpec.Mounts[0].Source: no", "services.web.volumes: source: no"),
             ("Name: \"st_a b\" is no name", "services.web: \"st_a b\" is no name"),
         ] {

@@ -196,12 +196,12 @@ pub struct RmArgs {
 
 /// The name of a stack is too long or has invalid characters.
 #[derive(Debug, thiserror::Error)]
-#[error("expected at most 48 letters, digits, hyphens, underscores and dots, starting with a letter or digit")]
+#[error("expected at most 61 letters, digits, hyphens, underscores and dots, starting with a letter or digit")]
 struct InvalidStackName;
 
 fn parse_stack_name(text: &str) -> Result<String, InvalidStackName> {
     let valid_chars = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    if valid_chars && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 48 {
+    if valid_chars && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 61 {
         return Ok(text.to_owned());
     }
     Err(InvalidStackName)

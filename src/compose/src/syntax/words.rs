@@ -27,7 +27,10 @@ pub fn split_fields(text: &str) -> Result<Vec<String>, UnclosedQuote> {
     Ok(fields)
 }
 
-/// A command line split by shell rules, without variable expansion: `--args "sh -c 'echo hi'"`.
+/// A command line split into words as by the docker CLI: `--args "sh -c 'echo hi'"`.
+///
+/// A `#` at the start of a word begins a comment. Unlike in a shell, a backslash inside double quotes
+/// escapes any character, and variables are not expanded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShellWords(pub Vec<String>);
 
@@ -41,7 +44,8 @@ impl std::str::FromStr for ShellWords {
         let unclosed_quote = || UnclosedQuote(text.to_owned());
         while let Some(c) = chars.next() {
             match c {
-                c if c.is_whitespace() => words.extend(word.take()),
+                ' ' | '\t' | '\r' | '\n' => words.extend(word.take()),
+                '#' if word.is_none() => drop(chars.find(|c| *c == '\n')),
                 '\'' => loop {
                     let word = word.get_or_insert_default();
                     match chars.next().ok_or_else(unclosed_quote)? {
@@ -53,10 +57,7 @@ impl std::str::FromStr for ShellWords {
                     let word = word.get_or_insert_default();
                     match chars.next().ok_or_else(unclosed_quote)? {
                         '"' => break,
-                        '\\' => match chars.next().ok_or_else(unclosed_quote)? {
-                            c @ ('"' | '\\' | '$' | '`') => word.push(c),
-                            c => word.extend(['\\', c]),
-                        },
+                        '\\' => word.push(chars.next().ok_or_else(unclosed_quote)?),
                         c => word.push(c),
                     }
                 },
@@ -85,8 +86,9 @@ mod tests {
         let words = |text: &str| text.parse::<ShellWords>().map(|words| words.0);
         assert_eq!(
             words(r#"sh -c 'echo "a b"' x\ y "p \"q\" \n" "" "#).unwrap(),
-            ["sh", "-c", "echo \"a b\"", "x y", "p \"q\" \\n", ""]
+            ["sh", "-c", "echo \"a b\"", "x y", "p \"q\" n", ""]
         );
+        assert_eq!(words("a#b #c d\ne '#f'").unwrap(), ["a#b", "e", "#f"]);
         assert_eq!(words("").unwrap(), [""; 0]);
         assert!(words("'open").is_err());
     }
