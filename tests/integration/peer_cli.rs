@@ -244,7 +244,9 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     );
 
     // A failed deploy exits with an error and prints a hint.
-    cli.write_file("bad.yml", &STACK.replace("greeter:${TAG:-1}", "greeter:bad"));
+    // The task must fail within the monitor period, also on a busy machine.
+    let failing = STACK.replace("greeter:${TAG:-1}", "greeter:bad").replace("100ms, order", "30s, order");
+    cli.write_file("bad.yml", &failing);
     let paused = cli.run_failing(0, "stack deploy --resolve-image never -c bad.yml st").await;
     assert!(paused.contains("service update paused") && paused.contains("hint: see task errors"), "{paused}");
     cli.run(1, "stack rollback -q st").await;

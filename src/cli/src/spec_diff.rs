@@ -1,8 +1,9 @@
 //! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
 //! treats as equivalent do not differ.
 
-use peer_api_types::{ServiceSpec, omit_empty};
+use peer_api_types::{ResolutionMode, ServiceSpec, omit_empty};
 use peer_compose::DEPLOY_STAMP_LABEL;
+use peer_model::spec::CanonicalSpec;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,12 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec, networks: &BTreeMap<Str
     changed_paths.map(difference).collect()
 }
 
-/// Compares two specs without normalizing them, but treats null, `{}` and `[]` as absent.
+/// Returns the spec as the server would return it, or unchanged if the server would refuse it.
+fn canonical(spec: Value) -> Value {
+    CanonicalSpec::from_stored(&spec.to_string()).map_or(spec, |canonical| json!(canonical))
+}
+
+/// Compares the canonical forms of two specs, and treats null, `{}` and `[]` as absent.
 pub fn equal_ignoring_empty(a: &ServiceSpec, b: &ServiceSpec) -> bool {
     fn prune(value: Value) -> Option<Value> {
         match value {
@@ -49,71 +55,71 @@ pub fn equal_ignoring_empty(a: &ServiceSpec, b: &ServiceSpec) -> bool {
             other => Some(other),
         }
     }
-    prune(json!(a)) == prune(json!(b))
+    let [a, b] = [a, b].map(|spec| prune(json!(spec)).map(canonical));
+    a == b
 }
 
-/// Returns a form of the spec that is equal for specs with the same meaning, whether they come from
-/// a client or from the cluster. It omits the deployment timestamp label, the image's platforms,
-/// defaults and empty values.
-fn normalize(mut spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
+/// Removes the fields that must not affect the comparison: the deployment timestamp label, the
+/// image's platforms, empty values and defaults.
+fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
+    let mut spec = serde_json::from_value(canonical(json!(spec))).unwrap_or(spec);
+    migrate_networks(&mut spec);
     if let Some(labels) = &mut spec.labels {
         labels.remove(DEPLOY_STAMP_LABEL);
     }
-    let task = spec.task_mut();
-    for target in task.networks.iter_mut().flatten().filter_map(|network| network.target.as_mut()) {
-        if let Some(name) = networks.get(target) {
-            target.clone_from(name);
+    if let Some(task) = &mut spec.task_template {
+        for target in task.networks.iter_mut().flatten().filter_map(|network| network.target.as_mut()) {
+            if let Some(name) = networks.get(target) {
+                target.clone_from(name);
+            }
+        }
+        task.runtime.take_if(|runtime| runtime == "container");
+        if let Some(placement) = &mut task.placement {
+            placement.platforms = None;
         }
     }
-    if let Some(placement) = &mut task.placement {
-        placement.platforms = None;
+    let container = spec.container_mut();
+    if let Some(credentials) = container.privileges.as_mut().and_then(|all| all.credential_spec.as_mut()) {
+        // This id repeats an entry of `Configs`.
+        credentials.remove("Config");
     }
-    for mount in spec.container_mut().mounts.iter_mut().flatten() {
-        // Swarm does not store this field.
-        mount.consistency = None;
-    }
-    for config in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
-        config.delay.take_if(|delay| *delay == 0);
+    // The docker CLI orders these lists only partly, and differently in each run or version.
+    container
+        .secrets
+        .iter_mut()
+        .for_each(|list| list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string())));
+    container
+        .configs
+        .iter_mut()
+        .for_each(|list| list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string())));
+    if let Some(endpoint) = &mut spec.endpoint_spec {
+        endpoint
+            .ports
+            .iter_mut()
+            .for_each(|list| list.sort_by_cached_key(|port| (port.published(), json!(port).to_string())));
+        endpoint.mode.take_if(|mode| *mode == ResolutionMode::Vip);
     }
     // The mode is not stripped: `Global: {}` and `Replicas: 0` look empty but are significant.
-    let mut mode = spec.mode.take().unwrap_or_default();
-    if let Some(replicated) = &mut mode.replicated {
-        replicated.replicas.get_or_insert(1);
-    }
-    if let Some(job) = &mut mode.replicated_job {
-        job.total_completions.get_or_insert(*job.max_concurrent.get_or_insert(1));
-    }
-    let mut value = normalize_value(json!(spec), "");
-    value["Mode"] = json!(mode);
-    value
+    let mode = ServiceSpec { mode: spec.mode.take(), ..Default::default() };
+    let parts = [strip_empty(json!(spec)), json!(mode)];
+    parts.iter().filter_map(Value::as_object).flat_map(Clone::clone).collect()
 }
 
-/// The keywords that the cluster converts to lower case or fills in. Each entry has the key of an
-/// object, the key of the keyword in it, and its default.
-const KEYWORDS: [(&str, &str, &str); 12] = [
-    ("TaskTemplate", "Runtime", "container"),
-    ("ContainerSpec", "Isolation", "default"),
-    ("Mounts", "Type", "bind"),
-    ("BindOptions", "Propagation", "rprivate"),
-    ("RestartPolicy", "Condition", "any"),
-    ("UpdateConfig", "FailureAction", "pause"),
-    ("UpdateConfig", "Order", "stop-first"),
-    ("RollbackConfig", "FailureAction", "pause"),
-    ("RollbackConfig", "Order", "stop-first"),
-    ("EndpointSpec", "Mode", "vip"),
-    ("Ports", "Protocol", "tcp"),
-    ("Ports", "PublishMode", "ingress"),
-];
+/// Moves the deprecated list of networks at the top level into the task template, unless that has
+/// its own.
+pub fn migrate_networks(spec: &mut ServiceSpec) {
+    if let Some(networks) = spec.networks.take() {
+        spec.task_mut().networks.get_or_insert(networks);
+    }
+}
 
 /// Fields for which zero or false differs from unset. For example, an unset restart delay means
 /// five seconds.
 const ZERO_IS_SIGNIFICANT: [&str; 5] = ["Delay", "StopGracePeriod", "Monitor", "Parallelism", "Init"];
 
-/// Normalizes the value of `key`, or an item of that value.
-fn normalize_value(value: Value, key: &str) -> Value {
-    let is_significant = |(key, value): &(String, Value)| match value {
+fn strip_empty(value: Value) -> Value {
+    let is_nonempty = |value: &Value| match value {
         Value::Null => false,
-        _ if ZERO_IS_SIGNIFICANT.contains(&key.as_str()) => true,
         Value::Bool(enabled) => *enabled,
         Value::Number(number) => number.as_f64() != Some(0.0),
         Value::String(text) => !text.is_empty(),
@@ -121,37 +127,19 @@ fn normalize_value(value: Value, key: &str) -> Value {
         Value::Object(map) => !map.is_empty(),
     };
     match value {
-        // The user chooses the keys of these maps, so an entry with an empty value is significant.
-        value if ["Labels", "Options", "DriverOpts", "Sysctls"].contains(&key) => value,
-        Value::Object(mut map) => {
-            for (_, field, default) in KEYWORDS.iter().filter(|(object, ..)| *object == key) {
-                if let Some(Value::String(keyword)) = map.get_mut(*field) {
-                    keyword.make_ascii_lowercase();
-                    if keyword == default {
-                        keyword.clear();
-                    }
-                }
-            }
-            if key == "CredentialSpec" {
-                // This id repeats an entry of `Configs`.
-                map.remove("Config");
-            }
-            let normalize_entry = |(key, value): (String, Value)| {
-                let value = normalize_value(value, &key);
-                (key, value)
+        Value::Object(map) => {
+            let strip_entry = |(key, value): (String, Value)| match key.as_str() {
+                // The user chooses the keys of these maps, so an empty value is significant.
+                "Labels" | "Options" | "DriverOpts" | "Sysctls" => (key, value),
+                _ => (key, strip_empty(value)),
             };
-            Value::Object(map.into_iter().map(normalize_entry).filter(is_significant).collect())
+            let is_significant = |(key, value): &(String, Value)| {
+                is_nonempty(value) || (!value.is_null() && ZERO_IS_SIGNIFICANT.contains(&key.as_str()))
+            };
+            let entries = map.into_iter().map(strip_entry).filter(is_significant);
+            Value::Object(entries.collect())
         }
-        Value::Array(list) => {
-            let mut list: Vec<Value> = list.into_iter().map(|item| normalize_value(item, key)).collect();
-            // The docker CLI orders these lists only partly, and differently in each run or version.
-            if ["Secrets", "Configs", "Ports"].contains(&key) {
-                list.sort_by_cached_key(|item| (item["PublishedPort"].as_u64(), item.to_string()));
-            }
-            Value::Array(list)
-        }
-        // Go writes the ratio 1.0 as 1.
-        Value::Number(ratio) if key == "MaxFailureRatio" => json!(ratio.as_f64()),
+        Value::Array(list) => Value::Array(list.into_iter().map(strip_empty).collect()),
         other => other,
     }
 }

@@ -13,11 +13,8 @@ use peer_api_types::{
 };
 use peer_model::image::{DOCKER_HUB, ImageRef};
 use peer_model::spec::{HOST_NETWORK, PortOptions};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The key of the credential spec in `Privileges`.
-const CREDENTIAL_SPEC_KEY: &str = "CredentialSpec";
 
 /// A service of a stack.
 #[derive(Debug)]
@@ -47,8 +44,8 @@ impl Service {
                 (*id, *name) = (Some(found_id.to_owned()), Some(full_name.to_owned()));
             }
         }
-        let credentials = container.privileges.as_mut().and_then(|all| all.extra.get_mut(CREDENTIAL_SPEC_KEY));
-        if let Some(Value::String(config)) = credentials.and_then(|credentials| credentials.get_mut("Config"))
+        let credentials = container.privileges.as_mut().and_then(|all| all.credential_spec.as_mut());
+        if let Some(config) = credentials.and_then(|credentials| credentials.get_mut("Config"))
             && let Some((id, _)) = version(FileKind::Config, config)
         {
             id.clone_into(config);
@@ -296,19 +293,19 @@ fn credential_spec(
 ) -> Result<Option<ConfigReference>, ComposeError> {
     field.check_keys(&["config", "file", "registry"], &[], report)?;
     let mut reference = None;
-    let spec = match (field.non_empty("config")?, field.non_empty("file")?, field.non_empty("registry")?) {
+    let (key, source) = match (field.non_empty("config")?, field.non_empty("file")?, field.non_empty("registry")?) {
         (None, None, None) => return Ok(None),
-        (None, Some(file), None) => json!({ "File": file }),
-        (None, None, Some(key)) => json!({ "Registry": key }),
+        (None, Some(file), None) => ("File", file),
+        (None, None, Some(key)) => ("Registry", key),
         (Some(source), None, None) => {
             let name = use_file(field, FileKind::Config, &source, declared.configs, &mut used.configs)?;
-            let extra = [("Runtime".to_owned(), json!({}))].into_iter().collect();
-            reference = Some(ConfigReference { name: Some(name.clone()), extra, ..Default::default() });
-            json!({ "Config": name })
+            let runtime = Some(BTreeMap::new());
+            reference = Some(ConfigReference { name: Some(name.clone()), runtime, ..Default::default() });
+            ("Config", name)
         }
         _ => return Err(field.error(KeyError::SeveralCredentialSpecs)),
     };
-    privileges.extra.insert(CREDENTIAL_SPEC_KEY.to_owned(), spec);
+    privileges.credential_spec = Some([(key.to_owned(), source)].into());
     Ok(reference)
 }
 
@@ -513,9 +510,7 @@ fn networks(
                 }
                 let attachment = attachments.entry(name.to_owned()).or_default();
                 attachment.aliases = network.optional("aliases", Field::texts)?;
-                if let Some(options) = network.optional("driver_opts", Field::labels)?.and_then(omit_empty) {
-                    attachment.extra.insert("DriverOpts".to_owned(), json!(options));
-                }
+                attachment.driver_opts = network.optional("driver_opts", Field::labels)?;
             }
         }
     }

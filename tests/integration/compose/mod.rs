@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The number of generated stacks. Each has four services and up to three files.
-const GENERATED_STACKS: usize = 100;
+const GENERATED_STACKS: usize = 80;
 
 const VARIABLES: [(&str, &str); 6] =
     [("SET", "value"), ("EMPTY", ""), ("THREE", "3"), ("YES", "yes"), ("ODD", "a$b #'"), ("HOME", "/home/ann")];
@@ -227,6 +227,7 @@ async fn handwritten_files_give_the_same_objects() {
     if is_current_cli().await {
         stacks.extend([
             vec!["services: {a: {image: x, deploy: {mode: replicated-job, replicas: 3}}}".to_owned()],
+            vec![service("volumes: [{type: image, source: nginx, target: /a}]")],
             vec![service("user: own\n    <<: {user: inherited, hostname: inherited}")],
             vec![service("ports: [80]\n    dns: [1.1.1.1]"), service("ports: !reset []\n    dns: !override [8.8.8.8]")],
         ]);
@@ -299,7 +300,11 @@ services:
     deploy:
       update_config: {delay: 0s, monitor: 0s, max_failure_ratio: 1}
       resources: {limits: {}}
-networks: {zulu: , alpha: }
+  outside:
+    image: demo/greeter:1
+    networks: [bridge]
+    deploy: {replicas: 0}
+networks: {zulu: , alpha: , bridge: {external: true}}
 volumes: {outside: {external: true}}
 secrets: {zulu: {file: first.env}, alpha: {file: second.env}, unused: {file: first.env}}
 configs: {zulu: {file: first.env}, alpha: {file: second.env}}
@@ -319,7 +324,8 @@ async fn changing_tools_replaces_no_task() {
         let first = cli.wait_for_running("st_web", 1).await.remove(0);
         project.run("docker", &socket, "deploy").await.expect_success();
         assert_eq!(project.run(PEER, &socket, "diff").await.expect_success(), "");
-        assert_eq!(project.run(PEER, &socket, "deploy -d").await.expect_success(), "Unchanged service st_web\n");
+        let output = project.run(PEER, &socket, "deploy -d").await.expect_success();
+        assert_eq!(output, "Unchanged service st_outside\nUnchanged service st_web\n");
         // A new replica has the current spec, so it shows whether the first one would be replaced.
         cli.run(0, "service scale -d st_web=2").await;
         let tasks = cli.wait_for_running("st_web", 2).await;

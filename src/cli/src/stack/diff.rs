@@ -193,7 +193,7 @@ mod tests {
             "EndpointSpec": { "Mode": "vip", "Ports": [port(1, "udp"), port(2, "tcp")] },
             "TaskTemplate": { "RestartPolicy": { "Condition": "any", "MaxAttempts": 0 }, "ContainerSpec": {
                 "Isolation": "default", "Secrets": [secret("b"), secret("a")],
-                "Mounts": [{ "Type": "bind", "BindOptions": { "Propagation": "rprivate" } }],
+                "Mounts": [{ "Type": "bind" }],
             } },
         });
         assert_eq!(changes(&from_json(stored), &from_json(submitted), &BTreeMap::new()), [""; 0]);
