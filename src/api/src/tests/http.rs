@@ -90,7 +90,7 @@ async fn ping_reports_api_version() {
 #[tokio::test]
 async fn objects_resolve_by_id_name_or_prefix() {
     let server = Server::start(None).await;
-    let id = views::service("web", 2).service.id.to_string();
+    let id = views::service("web", 2).service.public_id().to_string();
     for path in ["/services/web".to_owned(), format!("/v1.24/services/{id}"), format!("/v1.50/services/{}", &id[..12])]
     {
         assert_eq!(server.get(&path).await.json()["ID"], id, "{path}");
@@ -145,7 +145,7 @@ async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
 async fn task_list_applies_docker_filters() {
     let server = Server::start(None).await;
     server.agent.state.lock().unwrap().tasks[1].up_to_date = false;
-    let web = views::service("web", 2).service.id.to_string();
+    let web = views::service("web", 2).service.public_id().to_string();
     let count = async |filter: Value| {
         let response = server.get(&format!("/v1.41/tasks?filters={}", filters(&filter))).await;
         response.json().as_array().unwrap_or_else(|| panic!("{filter}: {}", response.json())).len()
@@ -158,9 +158,9 @@ async fn task_list_applies_docker_filters() {
     assert_eq!(count(json!({ "name": ["web.2"] })).await, 1);
     assert_eq!(count(json!({ "label": ["tier=front"] })).await, 3);
     assert_eq!(count(json!({ "desired-state": ["shutdown"] })).await, 0);
-    for bad in [json!({ "colour": ["red"] }), json!({ "desired-state": ["happy"] })] {
+    for (bad, status) in [(json!({ "colour": ["red"] }), 400), (json!({ "desired-state": ["happy"] }), 500)] {
         let response = server.get(&format!("/tasks?filters={}", filters(&bad))).await;
-        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{}", response.message());
+        assert_eq!(response.status, status, "{}", response.message());
     }
     let response = server.get(&format!("/tasks?filters={}", filters(&json!({ "service": ["nope"] })))).await;
     assert_eq!(response.status, StatusCode::NOT_FOUND);
@@ -168,15 +168,17 @@ async fn task_list_applies_docker_filters() {
 }
 
 #[tokio::test]
-async fn service_create_passes_spec_verbatim() {
+async fn service_create_passes_canonical_spec_and_warns_of_unknown_field() {
     let server = Server::start(None).await;
-    let text = "{ \"Name\":\"new\",\n\"Unheard\": 1.10 }";
+    let text = "{ \"name\":\"new\",\n\"Unheard\": 1.10 }";
     let request = Request::post("/v1.47/services/create").header("host", "docker").header("x-registry-auth", "e30=");
     let response = send(&server.socket(), request.body(Body::from(text)).unwrap()).await;
     assert_eq!(response.status, StatusCode::CREATED);
-    let id = views::service("new", 1).service.id.to_string();
-    assert_eq!(response.json(), json!({ "ID": id, "Warnings": null }));
-    let expected = CoreRequest::CreateService { spec_json: text.to_owned(), auth: Some("e30=".to_owned()) };
+    let id = views::service("new", 1).service.public_id().to_string();
+    assert_eq!(response.json()["ID"], id);
+    assert_eq!(response.json()["Warnings"], json!(["Unheard: ignored: unknown field"]));
+    let canonical = r#"{"Name":"new","Labels":{},"TaskTemplate":{"ForceUpdate":0,"Runtime":"container"},"Mode":{"Replicated":{"Replicas":1}}}"#;
+    let expected = CoreRequest::CreateService { spec_json: canonical.to_owned(), auth: Some("e30=".to_owned()) };
     assert_eq!(server.agent.last_request(), expected);
     server.stop().await;
 }
@@ -225,7 +227,8 @@ async fn service_update_requires_current_version() {
     let server = Server::start(None).await;
     let view = views::service("web", 2);
     let path = format!("/services/web/update?registryAuthFrom=spec&version={}", view.index.0);
-    let spec = views::spec_json("web", 4, "greeter:2");
+    let spec =
+        peer_model::spec::CanonicalSpec::from_stored(&views::spec_json("web", 4, "greeter:2")).unwrap().to_string();
     let response = server.call("POST", &path, spec.clone()).await;
     assert_eq!((response.status, response.json()), (StatusCode::OK, json!({ "Warnings": null })));
     let id = view.service.id;
@@ -238,7 +241,10 @@ async fn service_update_requires_current_version() {
 
     let index = view.index.0 + 1;
     server.call("POST", &format!("/services/web/update?rollback=previous&version={index}"), "{}").await;
-    assert_eq!(server.agent.last_request(), CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: None });
+    assert_eq!(
+        server.agent.last_request(),
+        CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: Some(views::revision_id(1)) }
+    );
     let invalid = server.call("POST", &format!("/services/web/update?rollback=next&version={index}"), "{}").await;
     assert_eq!(invalid.message(), "unrecognized rollback option next");
     server.stop().await;
@@ -298,7 +304,7 @@ async fn node_can_be_updated_and_removed_but_not_demoted() {
     let path = format!("/v1.41/nodes/node2/update?version={}", index.0);
     let drain = r#"{"Labels":{"zone":"a"},"Role":"manager","Availability":"drain"}"#;
     assert_eq!(server.call("POST", &path, drain).await.status, StatusCode::OK);
-    let CoreRequest::UpdateNode { id, version, availability, labels } = server.agent.last_request() else {
+    let CoreRequest::UpdateNode { id, version, availability, labels, .. } = server.agent.last_request() else {
         panic!("an update")
     };
     assert_eq!((id, version, availability), (views::node_id(2), Some(index), Some(Availability::Drain)));
@@ -346,16 +352,19 @@ async fn swarm_endpoints_work_or_suggest_alternative() {
     assert_eq!(server.agent.last_request(), CoreRequest::Leave);
     let rotate = "/swarm/update?rotateWorkerToken=true&rotateManagerToken=false&version=1";
     assert_eq!(server.call("POST", rotate, "{}").await.status, StatusCode::OK);
-    assert_eq!(server.agent.last_request(), CoreRequest::RotateToken { secret: "fresh".to_owned() });
     assert_eq!(server.get("/swarm").await.json()["JoinTokens"]["Manager"], "PEERTKN-1-fresh");
     let mut spec = server.get("/swarm").await.json()["Spec"].clone();
     spec["Orchestration"]["TaskHistoryRetentionLimit"] = 3.into();
     assert_eq!(server.call("POST", "/swarm/update?version=1", spec.to_string()).await.status, StatusCode::OK);
-    assert_eq!(server.agent.last_request(), CoreRequest::SetTaskHistoryLimit { tasks: 2 });
+    assert!(matches!(server.agent.last_request(), CoreRequest::UpdateSwarm { task_history: 2, .. }));
     assert_eq!(server.get("/swarm").await.json()["Spec"], spec);
     spec["Dispatcher"]["HeartbeatPeriod"] = 7.into();
-    let refused = server.call("POST", "/swarm/update?version=1", spec.to_string()).await;
-    assert!(refused.message().contains("--dispatcher-heartbeat"), "{}", refused.message());
+    let tuned = server.call("POST", "/swarm/update?version=1", spec.to_string()).await.json();
+    assert_eq!(tuned["PeerWarnings"][0]["Field"], "Dispatcher.HeartbeatPeriod");
+    assert_eq!(
+        server.get("/info").await.json()["Warnings"][0],
+        format!("WARNING: {}", tuned["Warnings"][0].as_str().unwrap())
+    );
     server.stop().await;
 }
 

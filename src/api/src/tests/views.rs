@@ -53,6 +53,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         id,
         description: Some(description),
         spec: NodeSpec::new(id),
+        name: String::new(),
         index: Hlc::new(NOW, 1),
         liveness: Liveness::Alive,
         last_seen: None,
@@ -150,6 +151,7 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
             updated: NOW,
             current: revision_id(1),
             previous: None,
+            before_last_write: None,
             rolled_back: false,
             ports: vec![port(30000)],
         },
@@ -157,7 +159,8 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         effective: revision_id(1),
         spec_json: spec_json(name, replicas, "greeter:1"),
         spec: Arc::new(spec(name, replicas, "greeter:1")),
-        previous_json: None,
+        previous: None,
+        rollback_json: None,
         rollout: None,
         running: replicas,
         desired: replicas,
@@ -188,6 +191,7 @@ pub fn revisions(view: &ServiceView) -> Vec<RevisionView> {
     let revision = |number: u16, image: &str| RevisionView {
         revision: Revision {
             service: view.service.id,
+            service_public_id: view.service.public_id(),
             id: revision_id(number),
             spec_json: spec_json(&view.service.name, 2, image),
             registry_auth: Some("c2VjcmV0".to_owned()),
@@ -209,6 +213,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
     status.container_id = Some("76ef44724c03".to_owned());
     status.pid = Some(16905);
     TaskView {
+        service_id: service.service.public_id(),
         task: Task {
             id,
             service: service.service.id,
@@ -247,6 +252,7 @@ pub fn snapshot() -> Snapshot {
         metrics_salt: Some(String::new()),
         index: Hlc::new(NOW, 0),
         voters: nodes.iter().map(|node| node.id).collect(),
+        swarm_settings: None,
         voter_set_epoch: 0,
         leader: Some((node_id(1), Term { round: 7, node: node_id(1) })),
         leader_since: Some(StartTime { at: NOW, is_exact: true }),

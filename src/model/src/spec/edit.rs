@@ -5,7 +5,7 @@
 
 use super::CanonicalSpec;
 use super::canonical::items_mut;
-use crate::ids::ObjectId;
+use crate::ids::{ObjectId, PublicId};
 use crate::object::ObjectKind;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ pub fn with_replaced_file_refs(
     spec_json: &str,
     kind: ObjectKind,
     old: &BTreeSet<ObjectId>,
-    new: (ObjectId, &str),
+    new: (PublicId, &str),
 ) -> String {
     let (list, id_key, name_key) = match kind {
         ObjectKind::Config => ("/TaskTemplate/ContainerSpec/Configs", "ConfigID", "ConfigName"),

@@ -71,7 +71,7 @@ fn parse_file_ref(
             _ => error.invalid_in_swarm("malformed secret reference, no target provided"),
         });
     }
-    let object = id.text().parse().map_err(|_| {
+    let public_id = id.text().parse().map_err(|_| {
         let swarm = match id.text() {
             "" => format!("malformed {noun} reference"),
             _ => format!("{noun} not found: {name:.80}"),
@@ -102,7 +102,7 @@ fn parse_file_ref(
     }
     Ok(Some(FileRef {
         kind,
-        object,
+        id: public_id,
         target: path,
         name: name.to_owned(),
         uid,
