@@ -74,7 +74,8 @@ impl Generator {
             return vec![self.value(heading)];
         }
         let (mut lines, mut seen) = (vec![String::new()], BTreeSet::new());
-        for _ in 0..self.below(6) {
+        // Old versions merge an empty list like a missing one.
+        for _ in 0..self.below(6).max(usize::from(!self.is_current_cli)) {
             let value = self.value(heading);
             // Docker rejects duplicate items, and variables can make two items equal.
             let identity = if is_list { value.split(['=', ',']).next() } else { value.split(':').next() };
@@ -89,10 +90,11 @@ impl Generator {
     pub fn stack(&mut self) -> Vec<String> {
         let mut used_keys = BTreeSet::new();
         let count = 1 + self.below(3);
-        (0..count).map(|index| self.file(index == 0, &mut used_keys)).collect()
+        (0..count).map(|index| self.file(index == 0, count, &mut used_keys)).collect()
     }
 
-    fn file(&mut self, is_first: bool, used_keys: &mut BTreeSet<(&'static str, &'static str)>) -> String {
+    /// Returns one of the `count` files of a stack.
+    fn file(&mut self, is_first: bool, count: usize, used_keys: &mut BTreeSet<(&'static str, &'static str)>) -> String {
         let mut values: BTreeMap<Vec<&str>, Vec<String>> = BTreeMap::new();
         let headings: Vec<&'static str> = self.sections.keys().copied().collect();
         for service in ["one", "two", "three-3", "Four_4"] {
@@ -104,7 +106,7 @@ impl Generator {
                 let key = key.trim_end_matches(['[', ']', '{', '}']);
                 let is_used = |other: &&'static str| *other != key && used_keys.contains(&(service, *other));
                 let conflicts = CONFLICTS.iter().any(|pair| pair.contains(&key) && pair.iter().any(is_used));
-                let is_comparable = is_first || self.is_current_cli || !MERGED_DIFFERENTLY.contains(&key);
+                let is_comparable = count == 1 || self.is_current_cli || !MERGED_DIFFERENTLY.contains(&key);
                 if (is_first && key == "image") || (self.below(3) == 0 && !conflicts && is_comparable) {
                     used_keys.insert((service, key));
                     values

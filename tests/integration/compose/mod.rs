@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The number of generated stacks. Each has four services and up to three files.
+/// The minimum number of generated stacks. More follow until every value has been compared. Each
+/// stack has four services and up to three files.
 const GENERATED_STACKS: usize = 80;
 
 const VARIABLES: [(&str, &str); 6] =
@@ -183,7 +184,10 @@ async fn generated_files_give_the_same_objects() {
     let seed = env_var("PEER_COMPOSE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut generator = Generator::new(seed, is_current_cli().await);
     let mut rejected = 0;
-    for _ in 0..GENERATED_STACKS {
+    for count in 0..4 * GENERATED_STACKS {
+        if count >= GENERATED_STACKS && generator.unused.is_empty() {
+            break;
+        }
         let unused = generator.unused.clone();
         if !Project::new(&generator.stack()).assert_same().await {
             rejected += 1;
@@ -264,13 +268,16 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
         ),
         ("environment: [FROM_FILE]", "does not read: FROM_FILE", "ContainerSpec.Env"),
     ];
+    let mut version = "3.9";
     if is_current_cli().await {
+        version = "3.13";
         cases.push(("oom_score_adj: 100", "services.a.oom_score_adj", "ContainerSpec.OomScoreAdj"));
     }
     for (keys, named, changed) in cases {
         // The second service keeps the default network in use.
-        let project =
-            Project::new(&[format!("{{version: '3', services: {{a: {{image: x, {keys}}}, b: {{image: x}}}}}}")]);
+        let project = Project::new(&[format!(
+            "{{version: '{version}', services: {{a: {{image: x, {keys}}}, b: {{image: x}}}}}}"
+        )]);
         project.write(".env", "FROM_FILE=1\nUNUSED=2\n");
         let Comparison { differences, warnings, diff } = project.compare().await.unwrap();
         assert!(matches!(&differences[..], [(path, _)] if path.ends_with(changed)), "{keys}: {differences:#?}");
