@@ -208,8 +208,12 @@ async fn secret_and_config_templates_are_rendered_per_task() {
     cli.run(0, "secret create token token").await;
     cli.run(0, &format!("secret create {flags} url url")).await;
     cli.run(0, &format!("config create {flags} app app")).await;
-    let error = cli.run_failing(0, &format!("config create {flags} wrong wrong")).await;
-    assert!(error.contains("unknown template") && error.contains(".Task.Slot"), "{error}");
+    // As in Swarm, an invalid template is accepted, and fails the tasks that use it.
+    cli.run(0, &format!("config create {flags} wrong wrong")).await;
+    cli.run(0, "service create -d --name typo --config wrong demo/greeter:1").await;
+    let errors = "service ps --no-trunc --format {{.Error}} typo";
+    let error = cli.wait_for_output(0, errors, |text| text.contains("unknown template")).await;
+    assert!(error.contains(".Task.Slot"), "{error}");
     let driver = cli.run(1, "config inspect --format {{.Spec.Templating.Name}} app").await;
     assert_eq!(driver, "golang\n");
     // The template cannot be rendered unless the service also references the `token` secret. The

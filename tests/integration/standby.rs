@@ -96,7 +96,8 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     );
 
     node1.expect_failure("swarm init --default-addr-pool 10.20.0.0/24", "too small").await;
-    let init = format!("swarm init --default-addr-pool 10.20.0.0/16 --advertise-addr {}", node1.config.listen.ip());
+    let settings = "--default-addr-pool 10.20.0.0/16 --snapshot-interval 77 --task-history-limit 3";
+    let init = format!("swarm init {settings} --advertise-addr {}", node1.config.listen.ip());
     let output = node1.expect_success(&init).await;
     assert!(output.contains("is now a manager"), "{output}");
     let (token, addr) = parse_join_command(&output);
@@ -114,6 +115,8 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
         .await;
     let pools = "info --format {{.Swarm.Cluster.DefaultAddrPool}}{{.Swarm.Cluster.SubnetSize}}";
     wait_for_output(&mut node2.docker(pools), |text| text.trim() == "[10.20.0.0/16]24").await;
+    let stored = ["Snapshot Interval: 77", "Task History Retention Limit: 3"];
+    wait_for_output(&mut node2.docker("info"), |text| stored.iter().all(|line| text.contains(line))).await;
 
     // A node that leaves returns to standby immediately and can join again.
     node2.expect_success("swarm leave --force").await;

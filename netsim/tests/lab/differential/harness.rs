@@ -14,6 +14,7 @@ use std::path::PathBuf;
 const DIFFERENCES: &str = include_str!("../../../../tests/differences.toml");
 /// The version of Docker 20.10, which is the oldest engine that the lab supports.
 const API_PREFIX: &str = "/v1.41";
+const MAX_RETRIES: usize = 5;
 
 /// The API of one of the two clusters.
 pub struct Server {
@@ -163,7 +164,15 @@ impl Pair {
     /// Sends a request to both clusters and compares the responses. Returns Swarm's, then peer's.
     pub fn send(&mut self, method: &str, path: &str, body: &str) -> [Reply; 2] {
         self.comparer.note_request(body);
-        let (swarm, peer) = (self.swarm.send(method, path, body), self.peer.send(method, path, body));
+        let (mut swarm, peer) = (self.swarm.send(method, path, body), self.peer.send(method, path, body));
+        // Swarm's own components also write to an object, which can outdate the version just read.
+        let is_outdated =
+            |reply: &Reply| reply.body["message"].as_str().is_some_and(|m| m.ends_with("out of sequence"));
+        for _ in 0..MAX_RETRIES {
+            if path.contains("/Version/Index}") && is_outdated(&swarm) {
+                swarm = self.swarm.send(method, path, body);
+            }
+        }
         self.compare(&format!("{method} {path} {body:.600}"), &swarm, &peer);
         [swarm, peer]
     }

@@ -101,6 +101,8 @@ pub fn ingress(pair: &mut Pair) {
     let custom = json!({ "Name": "edge", "Driver": "overlay", "Ingress": true, "IPAM": { "Config": config } });
     let published = idle_service("published", json!([]), json!([{ "TargetPort": 80, "PublishedPort": 8080 }]));
     list(pair, r#"{"name":["ingress"]}"#);
+    // Subnets appear in the node's routing table, so peer avoids the start of Swarm's default pool.
+    assert_eq!(pair.peer.read("/networks/ingress")["IPAM"]["Config"][0]["Subnet"], "10.192.0.0/16");
     pair.post(CREATE, custom.clone());
     pair.post("/services/create", published.clone());
     pair.delete("/networks/ingress");

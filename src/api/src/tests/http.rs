@@ -430,3 +430,13 @@ async fn event_stream_ends_when_agent_stops() {
     assert!(body.is_empty());
     server.stop().await;
 }
+
+#[tokio::test]
+async fn invalid_template_is_accepted_with_a_warning() {
+    let server = Server::start(None).await;
+    let body = r#"{"Name":"broken","Data":"e3suTm9wZX19","Templating":{"Name":"golang"}}"#;
+    let created = server.call("POST", "/configs/create", body).await;
+    assert_eq!(created.status, StatusCode::CREATED);
+    assert!(created.json()["Warnings"][0].as_str().unwrap().contains("unknown template"));
+    server.stop().await;
+}
