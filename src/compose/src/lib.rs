@@ -3,9 +3,9 @@
 //! [`load()`] reads, interpolates and merges the files, and returns a [`Stack`]. It reads only
 //! local files and never contacts a cluster.
 //!
-//! A file that `docker stack deploy` accepts is never an error and gives the same specs, down to the
-//! order of lists and the presence of empty objects. Changing tools therefore replaces no task. The
-//! exception is a few keys that Docker ignores and peer applies, which a warning names. The
+//! A file that `docker stack deploy` accepts is never an error and gives the same specs, down to
+//! the order of lists and the presence of empty objects. Changing tools therefore replaces no task.
+//! The exception is a few keys that Docker ignores and peer applies, which a warning names. The
 //! reference is version 28 of the docker CLI, and `tests/integration/compose` compares with it.
 //!
 //! - `load` runs the steps below, and `context` holds the state that they share.

@@ -65,8 +65,8 @@ pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     Ok(Stack { warnings: warnings(report), ..stack? })
 }
 
-/// Returns the working directory. Like Docker, it prefers `$PWD`, so that the source of a bind mount
-/// keeps the symbolic links through which the user entered the directory.
+/// Returns the working directory. Like Docker, it prefers `$PWD`, so that the source of a bind
+/// mount keeps the symbolic links through which the user entered the directory.
 fn current_dir(environment: &Variables) -> PathBuf {
     let physical = std::env::current_dir().unwrap_or_default();
     let is_current = |dir: &PathBuf| dir.is_absolute() && dir.canonicalize().is_ok_and(|dir| dir == physical);
@@ -195,7 +195,8 @@ fn sort_by_dependencies(mut remaining: Vec<Service>, report: &mut LoadReport) ->
             sorted.push(remaining.remove(index));
             continue;
         }
-        // Every service is blocked, so a walk of this length along the dependencies ends in a cycle.
+        // Every service is blocked, so a walk of this length along the dependencies ends in a
+        // cycle.
         let index = (0..remaining.len()).fold(0, |index, _| blocker(index).unwrap_or(index));
         let dependency = remaining[blocker(index).unwrap_or(index)].short_name.clone();
         ignore(&mut remaining[index], &dependency, "the dependencies form a cycle");

@@ -353,8 +353,8 @@ fn dns_config(field: &Field<'_>) -> Result<Option<DnsConfig>, ComposeError> {
     Ok(omit_empty(config))
 }
 
-/// Returns the capabilities to add and to drop, sorted. As in Docker, `ALL` replaces the rest of its
-/// list, and adding takes precedence over dropping.
+/// Returns the capabilities to add and to drop, sorted. As in Docker, `ALL` replaces the rest of
+/// its list, and adding takes precedence over dropping.
 fn capabilities(service: &Field<'_>) -> Result<(Vec<String>, Vec<String>), ComposeError> {
     let read = |key| -> Result<BTreeSet<String>, ComposeError> {
         let names = service.optional(key, Field::texts)?.unwrap_or_default();

@@ -207,8 +207,8 @@ fn tmpfs_options(field: &Field<'_>, report: &mut LoadReport) -> Result<TmpfsOpti
     })
 }
 
-/// Converts a `tmpfs` entry such as `/run:size=64m,mode=1777` to a mount. `others` are the service's
-/// other mounts.
+/// Converts a `tmpfs` entry such as `/run:size=64m,mode=1777` to a mount. `others` are the
+/// service's other mounts.
 fn tmpfs(field: &Field<'_>, others: &[Mount], report: &mut LoadReport) -> Result<Mount, ComposeError> {
     let text = field.text()?;
     let (target, options) = text.split_once(':').unwrap_or((&text, ""));

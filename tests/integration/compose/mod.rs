@@ -83,7 +83,8 @@ impl Project {
         Some(Comparison { differences, warnings: deploy.stderr, diff })
     }
 
-    /// Asserts that both programs create the same objects. Returns false if Docker rejects the files.
+    /// Asserts that both programs create the same objects. Returns false if Docker rejects the
+    /// files.
     async fn assert_same(&self) -> bool {
         let Some(Comparison { differences, diff, .. }) = self.compare().await else { return false };
         let files = self.files.join("\n# next file\n");
@@ -108,7 +109,8 @@ fn is_intended(id: &str) -> bool {
     list["difference"].as_array().unwrap().iter().any(|entry| entry["id"] == id && entry["area"] == "compose")
 }
 
-/// Removes the differences that a Go server cannot see, such as between `false` and a missing field.
+/// Removes the differences that a Go server cannot see, such as between `false` and a missing
+/// field.
 fn normalize(value: Value, key: &str) -> Value {
     const STRING_MAPS: [&str; 4] = ["Labels", "Options", "DriverOpts", "Sysctls"];
     const ZERO_IS_A_VALUE: [&str; 9] = [

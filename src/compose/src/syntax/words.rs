@@ -29,8 +29,8 @@ pub fn split_fields(text: &str) -> Result<Vec<String>, UnclosedQuote> {
 
 /// A command line split into words as by the docker CLI: `--args "sh -c 'echo hi'"`.
 ///
-/// A `#` at the start of a word begins a comment. Unlike in a shell, a backslash inside double quotes
-/// escapes any character, and variables are not expanded.
+/// A `#` at the start of a word begins a comment. Unlike in a shell, a backslash inside double
+/// quotes escapes any character, and variables are not expanded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShellWords(pub Vec<String>);
 
