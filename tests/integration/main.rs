@@ -15,6 +15,7 @@ mod api_load;
 mod clients;
 mod cluster_scenarios;
 mod command_line;
+mod compose;
 mod dashboard;
 mod demo_command;
 mod docker_cli;

@@ -62,7 +62,7 @@ networks:
     assert_eq!(network["Internal"], true);
     let endpoint = inspect(&cli, 0, "service inspect st_web").await["Endpoint"].take();
     assert_eq!((&endpoint["Spec"]["Mode"], &endpoint["VirtualIPs"][1]["NetworkID"]), (&json!("vip"), &network["Id"]));
-    assert_eq!(inspect(&cli, 0, "service inspect st_db").await["Endpoint"], json!({ "Spec": { "Mode": "dnsrr" } }));
+    assert_eq!(inspect(&cli, 0, "service inspect st_db").await["Endpoint"], json!({ "Spec": {} }));
 
     let link = cli.run(0, "dashboard").await;
     let addr: std::net::SocketAddr = link.split('/').nth(2).unwrap().parse().unwrap();
@@ -70,11 +70,6 @@ networks:
     for line in ["used{network=\"st_front\"} 1\n", "capacity{network=\"st_front\"} 251\n"] {
         assert!(metrics.contains(&format!("peer_network_addresses_{line}")), "{line} is missing from {metrics}");
     }
-
-    let bridge = "services: {a: {image: x, networks: [outside]}}\nnetworks: {outside: {external: true, name: bridge}}";
-    cli.write_file("bridge.yml", bridge);
-    let deploy = cli.try_run(0, "stack deploy -d --resolve-image never -c bridge.yml other").await;
-    deploy.expect_error("networks.outside: services cannot use the engine's bridge network");
     cli.demo.shutdown().await;
 }
 

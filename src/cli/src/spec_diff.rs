@@ -78,7 +78,25 @@ fn normalize(spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
             placement.platforms = None;
         }
     }
+    let container = spec.container_mut();
+    if let Some(credentials) = container.privileges.as_mut().and_then(|all| all.credential_spec.as_mut()) {
+        // This id repeats an entry of `Configs`.
+        credentials.remove("Config");
+    }
+    // The docker CLI orders these lists only partly, and differently in each run or version.
+    container
+        .secrets
+        .iter_mut()
+        .for_each(|list| list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string())));
+    container
+        .configs
+        .iter_mut()
+        .for_each(|list| list.sort_by_cached_key(|item| (item.name.clone(), json!(item.file).to_string())));
     if let Some(endpoint) = &mut spec.endpoint_spec {
+        endpoint
+            .ports
+            .iter_mut()
+            .for_each(|list| list.sort_by_cached_key(|port| (port.published(), json!(port).to_string())));
         endpoint.mode.take_if(|mode| *mode == ResolutionMode::Vip);
     }
     for config in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
@@ -114,8 +132,8 @@ fn strip_empty(value: Value) -> Value {
     match value {
         Value::Object(map) => {
             let strip_entry = |(key, value): (String, Value)| match key.as_str() {
-                // Label keys are chosen by the user, so a label with an empty value is significant.
-                "Labels" => (key, value),
+                // The user chooses the keys of these maps, so an empty value is significant.
+                "Labels" | "Options" | "DriverOpts" | "Sysctls" => (key, value),
                 _ => (key, strip_empty(value)),
             };
             let is_significant = |(key, value): &(String, Value)| {
