@@ -13,8 +13,8 @@ use crate::table::natural_cmp;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
-    CreateResponse, ErrorCode, Ipam, Network, NetworkCreateRequest, NetworkCreateResponse, Object, ObjectSpec,
-    RenewResponse, Service, ServiceSpec, UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
+    CreateResponse, ErrorCode, Ipam, ModeKind, Network, NetworkCreateRequest, NetworkCreateResponse, Object,
+    ObjectSpec, RenewResponse, Service, ServiceSpec, UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
 use peer_compose::{DEPLOY_STAMP_LABEL, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network};
 use std::collections::BTreeMap;
@@ -227,7 +227,9 @@ pub async fn deploy_service(
     let changed = !diff::changes(&old.spec, &spec, &networks).is_empty();
     // Deploying the same spec again retries a paused update.
     let is_paused = old.update_state().is_some_and(UpdateState::is_paused);
-    if !changed && !is_paused && auth.is_none() {
+    // Any update runs a job again, so new credentials alone are not sent for one.
+    let is_job = matches!(spec.mode_kind(), Some(ModeKind::ReplicatedJob | ModeKind::GlobalJob));
+    if !changed && !is_paused && (auth.is_none() || is_job) {
         console.line(&format!("Unchanged service {}", service.name))?;
         return Ok(outcome(&old.id, false, false));
     }
