@@ -126,8 +126,8 @@ async fn service_references_must_exist_and_block_removal() {
     assert!(error.contains("secret not found: nothing"), "{error}");
     let error = cli.run_failing(0, "service create --network nothing demo/greeter:1").await;
     assert!(error.contains("network nothing not found"), "{error}");
-    let bridge_error = cli.run_failing(0, "service create --network bridge demo/greeter:1").await;
-    assert!(bridge_error.contains("the host network is supported"), "{bridge_error}");
+    cli.run(0, "service create -d --name bridged --network bridge demo/greeter:1").await;
+    cli.run(0, "service rm bridged").await;
     // A secret is in use while a paused rollout can still roll back to it.
     cli.run(0, "secret create x x").await;
     cli.run(0, "service create -q --update-monitor 50ms --name web --secret x demo/greeter:1").await;

@@ -62,7 +62,7 @@ networks:
     assert_eq!(network["Internal"], true);
     let endpoint = inspect(&cli, 0, "service inspect st_web").await["Endpoint"].take();
     assert_eq!((&endpoint["Spec"]["Mode"], &endpoint["VirtualIPs"][1]["NetworkID"]), (&json!("vip"), &network["Id"]));
-    assert_eq!(inspect(&cli, 0, "service inspect st_db").await["Endpoint"], json!({ "Spec": { "Mode": "dnsrr" } }));
+    assert_eq!(inspect(&cli, 0, "service inspect st_db").await["Endpoint"], json!({ "Spec": {} }));
 
     let link = cli.run(0, "dashboard").await;
     let addr: std::net::SocketAddr = link.split('/').nth(2).unwrap().parse().unwrap();

@@ -11,11 +11,11 @@ pub fn spec_json(name: &str, params: &ServiceParams) -> String {
     let order = if params.start_first { "start-first" } else { "stop-first" };
     let update = json!({
         "Parallelism": params.parallelism, "Order": order, "FailureAction": params.on_failure,
-        "Monitor": params.monitor_ms * NANOS_PER_MS, "MaxFailureRatio": 0.0, "Delay": 0,
+        "Monitor": (params.monitor_ms * NANOS_PER_MS).max(1), "MaxFailureRatio": 0.0, "Delay": 0,
     });
     let rollback = json!({
         "Parallelism": params.parallelism, "Order": order, "FailureAction": "pause",
-        "Monitor": params.monitor_ms * NANOS_PER_MS, "MaxFailureRatio": 0.0, "Delay": 0,
+        "Monitor": (params.monitor_ms * NANOS_PER_MS).max(1), "MaxFailureRatio": 0.0, "Delay": 0,
     });
     let mode = match params.replicas {
         Some(replicas) => json!({"Replicated": {"Replicas": replicas}}),

@@ -3,6 +3,7 @@
 //! The node is paused, so no task starts. Some of these specs would crash Docker 20.10 if one did.
 
 use super::harness::Pair;
+use super::services::wait_until_tasks_are_removed;
 use netsim::rng::Rng;
 use serde_json::{Value, json};
 
@@ -208,7 +209,7 @@ pub fn specs(pair: &mut Pair) {
         let [swarm, _] = pair.post("/services/create", with_random_case(&spec, &mut rng));
         assert!(swarm.status >= 400, "{swarm:?}: {spec}");
     }
-    pair.wait_for("/tasks", |tasks| *tasks == json!([]));
+    wait_until_tasks_are_removed(pair);
     for kind in ["networks", "secrets", "configs"] {
         pair.delete(&format!("/{kind}/generated"));
     }

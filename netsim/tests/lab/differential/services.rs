@@ -31,7 +31,12 @@ fn remove(pair: &mut Pair, services: &[&str]) {
     for service in services {
         pair.delete(&format!("/services/{service}"));
     }
-    pair.wait_for("/tasks", |tasks| *tasks == json!([]));
+    wait_until_tasks_are_removed(pair);
+}
+
+/// Swarm can keep the completed tasks of a removed job, so those are ignored.
+pub fn wait_until_tasks_are_removed(pair: &mut Pair) {
+    pair.wait_for("/tasks", |tasks| tasks.as_array().unwrap().iter().all(|task| task["JobIteration"].is_object()));
 }
 
 pub fn lifecycle(pair: &mut Pair) {
@@ -105,7 +110,7 @@ fn filters(pair: &mut Pair) {
 pub fn endpoints(pair: &mut Pair) {
     pair.post("/networks/create", json!({ "Name": "front", "Driver": "overlay" }));
     let networks = json!([{ "Target": "front", "DriverOpts": { "a": "b" } }]);
-    let ports = |mode: &str, number: u16| json!([{ "TargetPort": 80, "PublishedPort": number, "PublishMode": mode }]);
+    let ports = |mode: &str, number: u16| json!([{ "TargetPort": 80, "PublishedPort": number, "PublishMode": mode, "Protocol": "udp" }]);
     let cases = [
         ("plain", json!({ "EndpointSpec.Mode": "vip" })),
         ("outer", json!({ "Networks": networks })),
@@ -170,8 +175,7 @@ pub fn task_states(pair: &mut Pair) {
     }
     pair.tolerate("job-numbers", "/0/Slot").tolerate("job-numbers", "/0/JobIteration").get(&tasks_of("job"));
     pair.tolerate("job-numbers", "/JobStatus/JobIteration").get("/services/job");
-    pair.tolerate("task-errors", "/0/Status/Err").tolerate("task-errors", "/0/Status/ContainerStatus/ExitCode");
-    pair.get(&tasks_of("isolation"));
+    pair.tolerate("task-errors", "/0/Status/Err").get(&tasks_of("isolation"));
     pair.wait_for(&tasks_of("constraint"), |tasks| tasks[0]["Status"]["Err"].is_string());
     pair.tolerate("task-errors", "/0/Status/Err").tolerate("container-status", "/0/Status/ContainerStatus");
     pair.get(&tasks_of("constraint"));

@@ -149,6 +149,8 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         // The reason for the shutdown is more useful than the generic message.
         ("", reason) if status.phase == TaskPhase::Shutdown && !reason.is_empty() => reason,
         ("", _) => default_message(status.phase),
+        // Swarm keeps the message of the last step that succeeded. The reason is in `Err`.
+        _ if matches!(status.phase, TaskPhase::Failed | TaskPhase::Rejected) => default_message(status.phase),
         (message, _) => message,
     };
     let error = match &view.stale_reason {
@@ -164,7 +166,8 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         }
         None => &status.error,
     };
-    let container = container_status(status.container_id.as_deref(), status.pid, status.exit_code);
+    let pid = status.pid.filter(|_| !status.has_ended());
+    let container = container_status(status.container_id.as_deref(), pid, status.exit_code);
     TaskStatus {
         message: message.to_owned(),
         port_status: PortStatus { ports: host_ports(view, status.phase) },

@@ -150,10 +150,11 @@ fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Opt
 /// An invalid value is a usage error. A conflict with the cluster's current state, such as a port
 /// that is in use, is an ordinary failure.
 pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
-    let ApiError::Rejected { status: status @ (400 | 501), body } = &error else { return error.into() };
+    // As in Swarm, a malformed constraint has status 500.
+    let ApiError::Rejected { status: status @ (400 | 500 | 501), body } = &error else { return error.into() };
     let is_conflict = body.is(ErrorCode::PortInUse) || body.is(ErrorCode::ReferenceNotFound);
     match body.field_and_reason().and_then(|parts| message_with_flag(parts, command)) {
-        Some(message) if *status == 400 && !is_conflict => CliError::usage(message),
+        Some(message) if *status != 501 && !is_conflict => CliError::usage(message),
         Some(message) => CliError::new(message),
         None => error.into(),
     }

@@ -125,7 +125,7 @@ fn long_syntax_key(part: &str, subpath: &str) -> String {
 
 /// Converts an API error about a service, using Compose keys where possible.
 pub fn service_error(error: ApiError, service: &str) -> CliError {
-    let ApiError::Rejected { status: 400 | 501, body } = &error else { return error.into() };
+    let ApiError::Rejected { status: 400 | 500 | 501, body } = &error else { return error.into() };
     match body.field_and_reason().and_then(|parts| message_with_key(parts, service)) {
         Some(message) => CliError::new(message),
         None => error.into(),

@@ -21,6 +21,7 @@ use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_JOB_COMPLETIONS, MAX_REPLICAS};
 use peer_api_types::Warning;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Maximum length of a service name, which must fit in one DNS label.
 const MAX_NAME_CHARS: usize = 63;
@@ -261,6 +262,8 @@ fn parse_update_config(
             )?,
         }
     }
+    // The clock counts microseconds. Clients send 1 ns for no monitoring, because 0 is the default.
+    config.monitor -= Duration::from_nanos((config.monitor.subsec_nanos() % 1_000).into());
     let ratio = field.field("MaxFailureRatio");
     match ratio.raw().as_f64().unwrap_or_default() {
         value @ 0.0..=1.0 => config.max_failure_ratio = value,

@@ -454,6 +454,7 @@ fn ports_with_different_protocol_or_no_number_do_not_collide() {
 fn omitted_or_zero_monitor_is_five_seconds() {
     assert_eq!(parse_valid("UpdateConfig", json!({"Parallelism": 1})).update.monitor, Duration::from_secs(5));
     assert_eq!(parse_valid("UpdateConfig.Monitor", json!(0)).update.monitor, Duration::from_secs(5));
+    assert_eq!(parse_valid("UpdateConfig.Monitor", json!(1)).update.monitor, Duration::ZERO);
     assert_eq!(parse_valid("TaskTemplate.RestartPolicy.Delay", json!(0)).task.restart.delay, Duration::ZERO);
     assert_eq!(parse_valid("UpdateConfig", json!({})).update.parallelism, 0, "as in Docker");
 }
