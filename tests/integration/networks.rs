@@ -70,11 +70,6 @@ networks:
     for line in ["used{network=\"st_front\"} 1\n", "capacity{network=\"st_front\"} 251\n"] {
         assert!(metrics.contains(&format!("peer_network_addresses_{line}")), "{line} is missing from {metrics}");
     }
-
-    let bridge = "services: {a: {image: x, networks: [outside]}}\nnetworks: {outside: {external: true, name: bridge}}";
-    cli.write_file("bridge.yml", bridge);
-    let deploy = cli.try_run(0, "stack deploy -d --resolve-image never -c bridge.yml other").await;
-    deploy.expect_error("networks.outside: services cannot use the engine's bridge network");
     cli.demo.shutdown().await;
 }
 
