@@ -128,14 +128,14 @@ async fn service_references_must_exist_and_block_removal() {
     assert!(error.contains("network nothing not found"), "{error}");
     cli.run(0, "service create -d --name bridged --network bridge demo/greeter:1").await;
     cli.run(0, "service rm bridged").await;
-    // A secret is in use while a paused rollout can still roll back to it.
+    // As in Swarm, a secret is free once the spec drops it, even if the update does not complete.
     cli.run(0, "secret create x x").await;
     cli.run(0, "service create -q --update-monitor 50ms --name web --secret x demo/greeter:1").await;
-    cli.run(0, "service update -d --secret-rm x --image demo/greeter:bad web").await;
     assert!(cli.run_failing(0, "secret rm x").await.contains("in use by the following service: web"));
-    cli.run(0, "service rollback -q web").await;
-    cli.run(0, "service rm web").await;
+    cli.run(0, "service update -d --secret-rm x --image demo/greeter:bad web").await;
     cli.run(0, "secret rm x").await;
+    assert!(cli.run_failing(0, "service rollback -q web").await.contains("secret not found"));
+    cli.run(0, "service rm web").await;
     cli.demo.shutdown().await;
 }
 

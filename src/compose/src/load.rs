@@ -59,8 +59,13 @@ pub fn load(options: &LoadOptions<'_>) -> Result<Stack, LoadError> {
     reject_unknown_keys(&report.unknown)?;
     let from_files = variables.used_from_files();
     if options.env_files.is_empty() && !from_files.is_empty() {
-        report
-            .warn(".env", format!("using variables that docker stack deploy does not read: {}", from_files.join(", ")));
+        report.warn(
+            ".env",
+            format!(
+                "using variables that docker stack deploy does not read, so changing tools can replace tasks: {}",
+                from_files.join(", ")
+            ),
+        );
     }
     Ok(Stack { warnings: warnings(report), ..stack? })
 }

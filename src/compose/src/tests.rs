@@ -86,7 +86,7 @@ fn full_file_converts_like_docker_stack() {
         stack.warnings,
         [
             "services.db.build: not supported: nothing is built, and the nodes pull services.db.image from the registry",
-            ".env: using variables that docker stack deploy does not read: FROM_FILE, TAG",
+            ".env: using variables that docker stack deploy does not read, so changing tools can replace tasks: FROM_FILE, TAG",
             "ignoring options that have no effect in a cluster: services.db.userns_mode"
         ]
     );

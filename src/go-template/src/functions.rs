@@ -3,10 +3,11 @@
 use crate::FunctionError;
 use serde_json::Value;
 use std::cmp::Ordering;
+use std::ops::Range;
 
-const BUILTIN_NAMES: [&str; 22] = [
-    "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "print", "println", "printf", "json",
-    "join", "split", "lower", "upper", "title", "pad", "truncate",
+const BUILTIN_NAMES: [&str; 23] = [
+    "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "slice", "print", "println", "printf",
+    "json", "join", "split", "lower", "upper", "title", "pad", "truncate",
 ];
 
 /// Maximum padding width for `pad` and `printf`.
@@ -47,6 +48,13 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
         ("len", [arg]) => length(arg).map(Value::from),
         ("index", [collection, keys @ ..]) if !keys.is_empty() => {
             keys.iter().try_fold(collection.clone(), |collection, key| index_into(&collection, key))
+        }
+        ("slice", [Value::String(text), bounds @ ..]) if bounds.len() <= 2 => {
+            // As in Go, the bounds count bytes.
+            Ok(String::from_utf8_lossy(&text.as_bytes()[slice_range(bounds, text.len())?]).into())
+        }
+        ("slice", [Value::Array(list), bounds @ ..]) if bounds.len() <= 2 => {
+            Ok(list[slice_range(bounds, list.len())?].into())
         }
         ("print", _) => Ok(args.iter().map(format_go_value).collect::<Vec<_>>().join(" ").into()),
         ("println", _) => Ok(format!("{}\n", args.iter().map(format_go_value).collect::<Vec<_>>().join(" ")).into()),
@@ -166,6 +174,20 @@ fn index_into(collection: &Value, key: &Value) -> Result<Value, FunctionError> {
     }
 }
 
+/// Returns the range that the optional start and end of `slice` select from `len` elements.
+fn slice_range(bounds: &[Value], len: usize) -> Result<Range<usize>, FunctionError> {
+    let bound = |value: Option<&Value>, max: usize, default: usize| match value {
+        None => Ok(default),
+        Some(Value::Number(index)) => {
+            let valid = index.as_u64().and_then(|index| usize::try_from(index).ok()).filter(|index| *index <= max);
+            valid.ok_or_else(|| FunctionError::IndexOutOfRange { index: index.clone(), len: max })
+        }
+        Some(other) => Err(FunctionError::InvalidIndex { key: type_name(other), collection: "a slice" }),
+    };
+    let end = bound(bounds.get(1), len, len)?;
+    Ok(bound(bounds.first(), end, 0)?..end)
+}
+
 fn title(text: &str) -> String {
     let mut at_start = true;
     let mut out = String::with_capacity(text.len());
@@ -185,7 +207,8 @@ fn width(value: &Value) -> Result<usize, FunctionError> {
     width.ok_or(FunctionError::InvalidWidth)
 }
 
-/// Implements `printf` for `%s %v %d %q %t %%`, with an optional width and a `-` or `0` flag.
+/// Implements `printf` for `%s %v %d %q %t %%`, with an optional width and a `-` or `0` flag. A
+/// precision limits the length of a string.
 fn printf(format: &str, args: &[Value]) -> Result<String, FunctionError> {
     let (mut out, mut args, mut chars) = (String::new(), args.iter(), format.chars().peekable());
     while let Some(c) = chars.next() {
@@ -203,6 +226,10 @@ fn printf(format: &str, args: &[Value]) -> Result<String, FunctionError> {
             }
             chars.next();
         }
+        let precision = chars.next_if_eq(&'.').map(|_| {
+            let digits = std::iter::from_fn(|| chars.next_if(char::is_ascii_digit)?.to_digit(10));
+            digits.fold(0usize, |number, digit| number.saturating_mul(10).saturating_add(digit as usize))
+        });
         let verb = chars.next().ok_or(FunctionError::MissingVerb)?;
         if verb == '%' {
             out.push('%');
@@ -210,6 +237,8 @@ fn printf(format: &str, args: &[Value]) -> Result<String, FunctionError> {
         }
         let arg = args.next().ok_or(FunctionError::MissingArgument(verb))?;
         let text = match (verb, arg) {
+            ('s' | 'v', Value::String(text)) => text.chars().take(precision.unwrap_or(usize::MAX)).collect(),
+            _ if precision.is_some() => return Err(FunctionError::InvalidVerb(verb, type_name(arg))),
             ('s' | 'v', arg) => format_go_value(arg),
             ('d', Value::Number(n)) if n.as_f64().is_some_and(|n| n.fract() == 0.0) => n.to_string(),
             ('t', Value::Bool(b)) => b.to_string(),

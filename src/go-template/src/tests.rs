@@ -35,6 +35,7 @@ fn common_templates_render_like_go() {
         ("a  {{- /* said */ -}}  b {{- .Name -}} \n c", "ab webc".replace("b w", "bw").as_str()),
         (r#"{{"{{"}}{{`}}`}}{{"a\"b\\"}}"#, r#"{{}}a"b\"#),
         (r#"{{(index .Ports 0)}}{{printf "%03d%%" .Replicas}}{{print "a" 1}}"#, "80003%a 1"),
+        (r#"{{slice .Name 1}} {{slice .Name 0 2}} {{slice .Ports 1}} {{printf "%3.2s" .Name}}"#, "eb we [443]  we"),
         (r#"{{title .Name}}{{pad .Name 1 2}}|{{truncate .Name 2}}{{split "a-b" "-"}}"#, "Web web  |we[a b]"),
         (r#"{{twice .Name}}{{.Name | twice}}{{.Label "tier"}}"#, "webwebwebwebfront"),
     ] {

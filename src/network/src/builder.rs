@@ -38,6 +38,8 @@ pub struct TaskInput<'a> {
     pub hostname: Option<String>,
     /// True if the task is running, is not stopping, and its node is not down.
     pub is_routable: bool,
+    /// True if the task would be routable, but is still waiting for its published ports to open.
+    pub awaits_ports: bool,
     /// The local view of `node`. A node that the tunnel cannot reach counts as suspect.
     pub liveness: Liveness,
     /// What the task may resolve. Used only for a local task.
@@ -268,7 +270,8 @@ fn add_service(subnet: &Subnet, names: &[&str], service: &ServiceInput<'_>, entr
         routable.filter_map(|task| Some((task.liveness, on_subnet(&task.task.addresses)?))).collect();
     // DNS lists all ready tasks, because clients use it to find their peers. An agent that restarts
     // must not change that list.
-    let listed = healthiest(ready.iter().map(|(liveness, ip)| (*liveness == Liveness::Suspect, *ip)));
+    let mut listed = healthiest(ready.iter().map(|(liveness, ip)| (*liveness == Liveness::Suspect, *ip)));
+    listed.extend(first_replicas(&service.tasks).filter_map(|task| on_subnet(&task.addresses)));
     let virtual_ip = service.virtual_ips.and_then(on_subnet);
     if let Some(ip) = virtual_ip {
         let target = Target::Virtual(healthiest(ready.iter().copied()).into_iter().collect());
@@ -283,6 +286,17 @@ fn add_service(subnet: &Subnet, names: &[&str], service: &ServiceInput<'_>, entr
         }
         entries.add_name(network, &format!("tasks.{name}"), list_rank, listed.iter().copied());
     }
+}
+
+/// Returns the tasks that DNS lists although their ports are still closed.
+///
+/// The replicas of a clustered application may look for each other before they listen. So such a
+/// task is listed if it belongs to the service's first replicas. A task that an update or a scale-up
+/// adds beside ready tasks is not listed, because it would fail their clients' requests.
+fn first_replicas<'a>(tasks: &'a [TaskInput<'a>]) -> impl Iterator<Item = &'a Task> {
+    let oldest_ready = tasks.iter().filter(|input| input.is_routable).map(|input| input.task.created).min();
+    let waiting = tasks.iter().filter(|input| input.awaits_ports).map(|input| input.task);
+    waiting.filter(move |task| oldest_ready.is_none_or(|oldest| task.replaces.is_none() && task.created <= oldest))
 }
 
 /// Returns the addresses with the lowest rank. Doubt about a node therefore never empties the set.

@@ -13,7 +13,8 @@
 //! # Invariants
 //!
 //! - No address belongs to two live tasks once the leader has seen both.
-//! - A virtual IP and a service's DNS names lead only to tasks that are ready and not stopping.
+//! - A virtual IP and a service's DNS names lead only to tasks that are ready and not stopping. DNS
+//!   also lists a service's first replicas while they wait for their ports.
 //! - A container resolves only the names of its own networks.
 
 pub mod allocator;

@@ -51,11 +51,20 @@ struct Replica {
     host: u8,
     desired: DesiredState,
     is_routable: bool,
+    awaits_ports: bool,
+    created: u64,
     liveness: Liveness,
 }
 
 fn ready(host: u8) -> Replica {
-    Replica { host, desired: DesiredState::Running, is_routable: true, liveness: Liveness::Alive }
+    Replica {
+        host,
+        desired: DesiredState::Running,
+        is_routable: true,
+        awaits_ports: false,
+        created: 1,
+        liveness: Liveness::Alive,
+    }
 }
 
 fn builder() -> TableBuilder {
@@ -74,7 +83,12 @@ fn set_service(
     replicas: &[Replica],
 ) {
     let on_network = |host| Addresses::from([(id(network), ip(network, host))]);
-    let record = |r: &Replica| Task { desired: r.desired, addresses: on_network(r.host), ..task(r.host.into()) };
+    let record = |r: &Replica| Task {
+        desired: r.desired,
+        created: WallTime(r.created),
+        addresses: on_network(r.host),
+        ..task(r.host.into())
+    };
     let tasks: Vec<Task> = replicas.iter().map(record).collect();
     let tasks = tasks.iter().zip(replicas).map(|(task, replica)| TaskInput {
         task,
@@ -82,6 +96,7 @@ fn set_service(
         name: format!("{}.{}.x", names[0], replica.host),
         hostname: Some(format!("{}-host", names[0])),
         is_routable: replica.is_routable,
+        awaits_ports: replica.awaits_ports,
         liveness: replica.liveness,
         dns: DnsClient { networks: vec![id(network)], forwards: true },
     });
@@ -148,6 +163,16 @@ fn only_ready_tasks_receive_traffic_but_all_are_routed() {
     for host in 10..=12 {
         assert_eq!(builder.table().address(ip(FRONT, host)).unwrap().target, Target::Node(node_id(2)));
     }
+}
+
+#[test]
+fn dns_lists_first_replicas_before_their_ports_open_but_not_later_ones() {
+    let mut builder = builder();
+    let waiting = |host, created| Replica { is_routable: false, awaits_ports: true, created, ..ready(host) };
+    set_service(&mut builder, 1, FRONT, &["web"], true, &[waiting(10, 1), waiting(11, 1)]);
+    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![], vec![10, 11]));
+    set_service(&mut builder, 1, FRONT, &["web"], true, &[ready(10), waiting(11, 1), waiting(12, 2)]);
+    assert_eq!((backends(&builder), resolve(&builder, "tasks.web")), (vec![10], vec![10, 11]));
 }
 
 #[test]

@@ -48,7 +48,7 @@ impl ServiceReconciler<'_> {
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         self.rollout = None;
-        self.remove_previous_runs();
+        self.end_previous_runs();
         self.stop_tasks_on_lost_nodes(
             &DesiredSlots { desired: self.tasks.all().map(|t| t.slot).collect() },
             soft_state,
@@ -75,11 +75,14 @@ impl ServiceReconciler<'_> {
         self.reap(&DesiredSlots { desired: self.tasks.all().map(|t| t.slot).collect() }, soft_state);
     }
 
-    fn remove_previous_runs(&mut self) {
-        let earlier: Vec<TaskId> =
-            self.tasks.all().filter(|t| t.revision != self.service.current).map(|t| t.id).collect();
-        for id in earlier {
-            self.advance_desired_state(id, DesiredState::Remove, "the job was updated");
+    /// Removes the unfinished tasks of earlier runs. As in Swarm, their finished tasks become the
+    /// slots' history, so their logs stay available.
+    fn end_previous_runs(&mut self) {
+        let earlier = self.tasks.live().filter(|t| t.revision != self.service.current);
+        let earlier: Vec<(TaskId, bool)> = earlier.map(|t| (t.id, self.has_ended(t))).collect();
+        for (id, has_ended) in earlier {
+            let desired = if has_ended { DesiredState::Shutdown } else { DesiredState::Remove };
+            self.advance_desired_state(id, desired, "the job was updated");
         }
     }
 

@@ -34,7 +34,7 @@ impl ServiceReconciler<'_> {
     pub(super) fn reap(&mut self, slots: &DesiredSlots, soft_state: &SoftState) {
         let mut history = Vec::new();
         let mut to_delete = Vec::new();
-        // A job's completed tasks are the only record of its progress, so they are kept.
+        // The completed tasks of a job's current run are the only record of its progress.
         let is_job = self.specs.get(&self.target_revision()).is_some_and(|spec| spec.mode.is_job());
         for task in self.tasks.all().filter(|t| !t.desired.is_live()) {
             let status = self.tasks.status(task.id);
@@ -42,7 +42,8 @@ impl ServiceReconciler<'_> {
             if may_run || !is_reapable(task, status, self.nodes, soft_state, self.now.mono) {
                 continue;
             }
-            if is_job && task.desired < DesiredState::Remove && self.phase(task.id) == TaskPhase::Complete {
+            let is_current_run = is_job && task.revision == self.service.current;
+            if is_current_run && task.desired < DesiredState::Remove && self.phase(task.id) == TaskPhase::Complete {
                 continue;
             }
             // A removed node never sends a final status. Its non-terminal tasks would otherwise

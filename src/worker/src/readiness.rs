@@ -13,7 +13,7 @@ use super::TaskContext;
 use super::engine_ops::OpKind;
 use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::{EngineOp, OpError};
-use peer_model::limits::PORT_WAIT;
+use peer_model::limits::{MAX_PROBED_PORTS, PORT_WAIT};
 use peer_model::spec::{Protocol, PublishedPort, probed_ports};
 use peer_model::task::{TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
@@ -36,23 +36,24 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct ReadinessPorts {
     /// The result of [`probed_ports`].
     probed: BTreeSet<u16>,
-    /// The lowest TCP port, if all of them are in runs that are not probed. It is tested only while
-    /// the task starts.
-    first_of_run: Option<u16>,
+    /// The lowest TCP ports, if all of them are in runs that are not probed. They are tested only
+    /// while the task starts.
+    start_of_run: BTreeSet<u16>,
     /// The ports that the service's other tasks have open. `None` if none of them is running.
     served: Option<BTreeSet<u16>>,
 }
 
 impl ReadinessPorts {
     /// Selects from the service's current `ports`. `others` are the statuses of the service's other
-    /// live tasks and of the replaced task. They are read only if there is a TCP port.
+    /// tasks. They are read only if there is a TCP port.
     pub fn new<'a>(ports: &[PublishedPort], others: impl Iterator<Item = &'a TaskStatus>) -> Self {
-        let lowest = ports.iter().filter(|port| port.protocol == Protocol::Tcp).map(|port| port.target).min();
-        if lowest.is_none() {
+        let tcp: BTreeSet<u16> = ports.iter().filter(|p| p.protocol == Protocol::Tcp).map(|p| p.target).collect();
+        if tcp.is_empty() {
             return Self::default();
         }
         let probed = probed_ports(ports);
-        let mut this = Self { first_of_run: lowest.filter(|_| probed.is_empty()), probed, served: None };
+        let start_of_run = tcp.into_iter().take(if probed.is_empty() { MAX_PROBED_PORTS } else { 0 }).collect();
+        let mut this = Self { start_of_run, probed, served: None };
         let all = this.at_start();
         for status in others {
             // A task with a health check receives the traffic of all ports.
@@ -64,15 +65,16 @@ impl ReadinessPorts {
         this
     }
 
-    /// Adds the served ports of an earlier assignment, whose other tasks may have stopped since.
-    pub(super) fn keep_served(&mut self, earlier: &Self) {
-        if let Some(served) = &earlier.served {
-            self.served.get_or_insert_default().extend(served);
+    /// Remembers from an earlier assignment that the service runs with all its ports closed. The
+    /// tasks that showed this may have stopped since.
+    pub(super) fn keep_all_closed(&mut self, earlier: &Self) {
+        if earlier.served.as_ref().is_some_and(BTreeSet::is_empty) {
+            self.served.get_or_insert_default();
         }
     }
 
     fn at_start(&self) -> BTreeSet<u16> {
-        self.probed.iter().copied().chain(self.first_of_run).collect()
+        &self.probed | &self.start_of_run
     }
 
     /// Returns the ports that a starting task with these open ports still waits for.
@@ -162,8 +164,9 @@ impl TaskMachine {
         self.status.closed_ports = closed;
     }
 
-    /// Returns whether the status lists an open port, so that other nodes may route to the task.
-    pub(super) fn has_open_port(&self) -> bool {
-        self.status.open_ports.as_ref().is_some_and(|open| !open.is_empty())
+    /// Returns whether the status lists an open port, or lets DNS list the task while it starts.
+    pub(super) fn is_routed_while_starting(&self) -> bool {
+        let has_address = self.assignment.as_ref().is_none_or(|a| !a.task.addresses.is_empty());
+        self.status.open_ports.as_ref().is_some_and(|open| has_address || !open.is_empty())
     }
 }

@@ -202,7 +202,7 @@ impl TaskMachine {
         // The desired state only advances. A delayed older record must not move it backward.
         let desired = assignment.task.desired.max(new.task.desired);
         let task = peer_model::task::Task { desired, ..new.task };
-        new.readiness.keep_served(&assignment.readiness);
+        new.readiness.keep_all_closed(&assignment.readiness);
         if new.spec.is_some() {
             *assignment = Assignment { task, ..new };
         } else {

@@ -51,7 +51,7 @@ impl TaskMachine {
 
     /// Returns true if a published port, a virtual IP or a DNS name can lead to the task.
     fn may_be_routed_to(&self) -> bool {
-        if self.step != Step::Serve && !self.has_open_port() {
+        if self.step != Step::Serve && !self.is_routed_while_starting() {
             return false;
         }
         let in_spec = self.spec().is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));

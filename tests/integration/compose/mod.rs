@@ -265,10 +265,10 @@ async fn keys_that_only_peer_applies_are_named_in_a_warning() {
         ("network_mode: host", "services.a.network_mode", "TaskTemplate.Networks"),
         (
             "user: $FROM_FILE",
-            ".env: using variables that docker stack deploy does not read: FROM_FILE",
+            ".env: using variables that docker stack deploy does not read, so changing tools can replace tasks: FROM_FILE",
             "ContainerSpec.User",
         ),
-        ("environment: [FROM_FILE]", "does not read: FROM_FILE", "ContainerSpec.Env"),
+        ("environment: [FROM_FILE]", "can replace tasks: FROM_FILE", "ContainerSpec.Env"),
     ];
     let mut version = "3.9";
     if is_current_cli().await {

@@ -83,6 +83,15 @@ impl<'a> Expected<'a> {
             && task.node.is_some_and(|node| self.is_up(node))
     }
 
+    /// Returns true if the task waits for its ports, and was not added beside a ready task.
+    fn is_first_replica(&self, task: &Task, all: &[&Task]) -> bool {
+        let status = self.core.inspect().store().status_of(task);
+        let came_after = |other: &&Task| task.replaces.is_some() || other.created < task.created;
+        status.is_some_and(|status| !status.has_ended() && status.open_ports.is_some())
+            && task.node.is_some_and(|node| self.is_up(node))
+            && !all.iter().any(|other| self.is_ready(other) && came_after(other))
+    }
+
     fn add_nodes(&mut self) {
         for node in self.members() {
             let Some(Value::NodeDescription(description)) =
@@ -114,10 +123,12 @@ impl<'a> Expected<'a> {
                 let ready = tasks.iter().filter(|task| self.is_ready(task));
                 let mut backends: Vec<Ipv4Addr> = ready.filter_map(|t| t.addresses.get(&network).copied()).collect();
                 backends.sort_unstable();
+                let listed = tasks.iter().filter(|task| self.is_ready(task) || self.is_first_replica(task, &tasks));
+                let listed: Vec<Ipv4Addr> = listed.filter_map(|t| t.addresses.get(&network).copied()).collect();
                 let virtual_ip = service.virtual_ips.get(&network);
                 for name in names {
-                    self.add_name(network, name, virtual_ip.map_or(&backends, std::slice::from_ref));
-                    self.add_name(network, &format!("tasks.{name}"), &backends);
+                    self.add_name(network, name, virtual_ip.map_or(&listed, std::slice::from_ref));
+                    self.add_name(network, &format!("tasks.{name}"), &listed);
                 }
                 if let Some(ip) = virtual_ip {
                     self.add_address(network, (*ip).into(), Some(&service.service.name), Target::Virtual(backends));

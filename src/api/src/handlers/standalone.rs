@@ -115,10 +115,12 @@ async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
     Ok(api.backend.objects(ObjectKind::Network).await?)
 }
 
-/// Converts a cluster network's id to its name. The engine gives the bridge a different id but the
-/// same name.
+/// Converts a cluster network's id, or the abbreviation that `docker network ls` prints, to its name.
+/// The engine gives the bridge a different id but the same name.
 fn engine_name(cluster_networks: &[ObjectView], reference: &str) -> String {
-    let network = cluster_networks.iter().find(|view| view.object.public_id().to_string() == reference);
+    const SHORT_ID_LEN: usize = 12;
+    let matches = |view: &&ObjectView| view.object.public_id().to_string().starts_with(reference);
+    let network = cluster_networks.iter().find(matches).filter(|_| reference.len() >= SHORT_ID_LEN);
     network.map_or(reference, |view| &view.object.name).to_owned()
 }
 
@@ -141,24 +143,15 @@ pub async fn create_container(api: &Api, engine: &EngineProxy, request: Request)
     let Some(mut container) = RawObject::parse(&call.body) else {
         return engine.forward(Request::from_parts(parts, Body::from(call.body))).await;
     };
-    for view in networks(api).await? {
-        let (id, name) = (view.object.public_id().to_string(), &view.object.name);
-        if !call.body.contains(&id) {
-            continue;
+    let cluster_networks = networks(api).await?;
+    container.edit_object("HostConfig", |host| {
+        if let Some(mode) = host.get("NetworkMode").and_then(|text| serde_json::from_str::<String>(text).ok()) {
+            host.set("NetworkMode", &engine_name(&cluster_networks, &mode));
         }
-        container.edit_object("HostConfig", |host| {
-            if host.get("NetworkMode") == Some(&format!("\"{id}\"")) {
-                host.set("NetworkMode", name);
-            }
-        });
-        container.edit_object("NetworkingConfig", |config| {
-            config.edit_object("EndpointsConfig", |endpoints| {
-                if let Some(endpoint) = endpoints.take(&id) {
-                    endpoints.set_raw(name, &endpoint);
-                }
-            });
-        });
-    }
+    });
+    container.edit_object("NetworkingConfig", |config| {
+        config.edit_object("EndpointsConfig", |endpoints| endpoints.rename(|key| engine_name(&cluster_networks, key)));
+    });
     let parsed = serde_json::to_string(&container).ok().and_then(|body| request::json(&body).ok());
     let CreateBody { host_config, networking_config } = parsed.unwrap_or_default();
     let host = host_config.unwrap_or_default();

@@ -58,6 +58,13 @@ impl RawObject {
         Some(self.0.remove(index).1.get().to_owned())
     }
 
+    /// Replaces each key with the result of `new_key`.
+    pub fn rename(&mut self, new_key: impl Fn(&str) -> String) {
+        for (key, _) in &mut self.0 {
+            *key = new_key(key);
+        }
+    }
+
     /// Sets a field if it is absent or null.
     pub fn set_default(&mut self, key: &str, value: &impl Serialize) {
         if self.get(key).is_none() {

@@ -74,7 +74,7 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
         });
     }
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.to == view.service.current)?;
-    if rollout.from.is_none() && !rollout.state.is_paused() {
+    if rollout.from.is_none() && !rollout.state.is_paused() && !view.service.rolled_back {
         // The initial deployment of a service is not an update.
         return None;
     }

@@ -67,8 +67,9 @@ impl TaskRow<'_> {
         let final_phase = status.as_ref().filter(|status| task.is_finished(Some(status))).map(|status| status.phase);
         match (self.attempt, final_phase) {
             (Attempt::Past(_), _) => &TaskState::Shutdown,
+            (_, Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
             _ if !task.desired.is_live() => task.desired.to_api(),
-            (_, None | Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
+            (_, None) if is_job_task(self.view) => &TaskState::Complete,
             (_, Some(_)) => &TaskState::Shutdown,
             (_, None) => task.desired.to_api(),
         }

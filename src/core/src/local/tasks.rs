@@ -265,10 +265,13 @@ impl LocalTasks {
 fn readiness_ports(task: &Task, ports: &[PublishedPort], store: &Store) -> ReadinessPorts {
     // Reading the other tasks is expensive, and only a task that has yet to start needs them.
     let will_start = task.desired.is_live() && store.status_of(task).is_none_or(|s| s.phase != TaskPhase::Running);
+    // A replaced task that is stopping needs no protection, so its open ports are not awaited.
+    let had_no_open_port =
+        |other: &Task| store.status_of(other).and_then(|s| s.open_ports.as_ref()).is_some_and(|open| open.is_empty());
     let is_other = |other: &&Task| {
         other.service == task.service
             && other.id != task.id
-            && (other.desired.is_live() || task.replaces == Some(other.id))
+            && (other.desired.is_live() || task.replaces == Some(other.id) && had_no_open_port(other))
     };
     let others = store.tasks().take_while(|_| will_start).filter(is_other);
     ReadinessPorts::new(ports, others.filter_map(|other| store.status_of(other)))

@@ -244,17 +244,20 @@ impl<'a> ServiceValidator<'a> {
         Ok((changes, warnings))
     }
 
-    /// Returns the names of the services that use the object or may need it to restart a task.
+    /// Returns the names of the services that use the object. As in Swarm, a secret or config is
+    /// free as soon as no spec refers to it, but a network is in use while a task may need it.
     pub fn services_using(&mut self, object: &Object) -> Vec<String> {
         let mut users = Vec::new();
         let services: Vec<_> = self.store.services().cloned().collect();
         for service in services {
-            let live_tasks = self.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
-            let mut revisions: BTreeSet<RevisionId> = live_tasks.map(|t| t.revision).collect();
-            revisions.extend([service.current, self.store.effective_revision(&service)]);
-            // A failing rollout would return to this revision.
-            let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current);
-            revisions.extend(rollout.filter(|r| r.state.is_active() || r.state.is_paused()).and_then(|r| r.from));
+            let mut revisions = BTreeSet::from([self.store.effective_revision(&service)]);
+            if object.kind == ObjectKind::Network {
+                let live_tasks = self.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
+                revisions.extend(live_tasks.map(|t| t.revision).chain([service.current]));
+                // A failing rollout would return to this revision.
+                let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current);
+                revisions.extend(rollout.filter(|r| r.state.is_active() || r.state.is_paused()).and_then(|r| r.from));
+            }
             let specs: Vec<_> = revisions.into_iter().filter_map(|id| self.spec(service.id, id)).collect();
             if specs.iter().any(|spec| Resolver::new(self.cluster, self.store).refers_to(spec, object.kind, object.id))
             {

@@ -268,8 +268,9 @@ impl NetworkRoutes {
         let (node, spec, status) = (task.node?, cluster.specs.get(task.revision), cluster.store.status_of(task));
         let liveness = liveness_of(node, &cluster.members, &self.unreachable);
         let is_routable = peer_routing::is_routable(task, status, liveness);
-        let dns = DnsClient { networks: Vec::new(), forwards: false };
-        let mut input = TaskInput { task, node, name: String::new(), hostname: None, is_routable, liveness, dns };
+        let awaits_ports = !is_routable && peer_routing::open_ports(task, status, liveness).is_some();
+        let (name, dns) = (String::new(), DnsClient { networks: Vec::new(), forwards: false });
+        let mut input = TaskInput { task, node, name, hostname: None, is_routable, awaits_ports, liveness, dns };
         // Names are needed only on the networks that this node uses.
         if !task.addresses.keys().any(|network| self.table().networks.contains_key(network)) {
             return Some(input);

@@ -262,7 +262,9 @@ impl Converter {
         let mut inputs: Vec<Vec<&Input>> = vec![Vec::new(); fields.len()];
         for (key, input) in members {
             match fields.iter().position(|field| field.key.eq_ignore_ascii_case(key)) {
-                Some(index) if input.is_null() => inputs[index].clear(),
+                // In Go, null resets a pointer, a list or a map, and leaves any other value unchanged.
+                Some(index) if input.is_null() && fields[index].is_nullable() => inputs[index].clear(),
+                Some(_) if input.is_null() => {}
                 Some(index) => inputs[index].push(input),
                 None if input.is_null() => {}
                 None => self.at(format_args!("{dot}{key:.80}"), |this| this.warn("ignored: unknown field")),
@@ -465,7 +467,7 @@ mod tests {
 
     #[test]
     fn repeated_key_merges_objects_and_overrides_other_values() {
-        let text = r#"{"name":"a","Name":"b","Mode":{"ReplicatedJob":{"MaxConcurrent":2}},"mode":{"replicatedjob":{}},"UpdateConfig":{},"updateconfig":null}"#;
+        let text = r#"{"name":"a","Name":"b","NAME":null,"Mode":{"ReplicatedJob":{"MaxConcurrent":2}},"mode":{"replicatedjob":{}},"UpdateConfig":{},"updateconfig":null}"#;
         let spec = CanonicalSpec::from_stored(text).unwrap().0;
         assert_eq!((&spec["Name"], spec.get("UpdateConfig")), (&json!("b"), None));
         assert_eq!(spec["Mode"], json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}}));

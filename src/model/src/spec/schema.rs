@@ -26,6 +26,14 @@ pub(super) enum Kind {
     Discarded,
 }
 
+impl Field {
+    /// Returns true if the field is a pointer, a list or a map in Docker's Go type.
+    pub(super) fn is_nullable(&self) -> bool {
+        matches!(self.presence, Presence::IfGiven | Presence::OrNull)
+            || matches!(self.kind, Kind::List(_) | Kind::TextMap)
+    }
+}
+
 /// How Swarm matches a [`Kind::Keyword`]. A string is Swarm's error for an unknown value, with `{}`
 /// in place of that value.
 #[derive(Clone, Copy)]

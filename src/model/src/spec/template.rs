@@ -8,7 +8,7 @@
 //! in advance, so errors are reported when the spec is parsed.
 
 use super::json_cursor::quoted;
-use crate::ids::{NodeId, PublicId, TaskId};
+use crate::ids::{ID_TEXT_LEN, NodeId, PublicId, TaskId};
 use crate::limits::{MAX_SPEC_BYTES, MAX_TEMPLATE_STEPS};
 use crate::task::Slot;
 pub use go_template::CustomError;
@@ -55,6 +55,8 @@ const STRING_FIELDS: [&str; 9] = [
 /// Field paths whose value is a map and not a string.
 const MAP_FIELDS: [&str; 5] = [".Service", ".Service.Labels", ".Node", ".Node.Platform", ".Task"];
 const LABEL_PREFIX: &str = ".Service.Labels.";
+/// Length of the sample names with which a template is checked: that of the longest DNS label.
+const SAMPLE_NAME_LEN: usize = 63;
 
 /// Functions available in spec fields: Swarm's `join SEPARATOR TEXT...`.
 const SPEC_FUNCTIONS: &[&str] = &["join"];
@@ -200,10 +202,12 @@ fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Resul
 
 /// Returns sample data with the same types as a real context.
 fn sample_data() -> Value {
+    // `slice` fails on a value that is too short, so the samples are as long as real values can be.
+    let (id, name) = ("x".repeat(ID_TEXT_LEN), "x".repeat(SAMPLE_NAME_LEN));
     json!({
-        "Service": { "ID": "x", "Name": "x", "Labels": { "x": "x" } },
-        "Node": { "ID": "x", "Hostname": "x", "Platform": { "OS": "x", "Architecture": "x" } },
-        "Task": { "ID": "x", "Name": "x", "Slot": "x" },
+        "Service": { "ID": id, "Name": name, "Labels": { "x": "x" } },
+        "Node": { "ID": id, "Hostname": name, "Platform": { "OS": name, "Architecture": name } },
+        "Task": { "ID": id, "Name": name, "Slot": id },
     })
 }
 
@@ -276,6 +280,12 @@ mod tests {
     fn global_task_slot_expands_to_node_id() {
         let global = TemplateContext { slot: Slot::Node(NodeId::from_u128(2)), ..context() };
         assert_eq!(expand("{{.Task.Slot}}", &global), Ok(NodeId::from_u128(2).to_string()));
+    }
+
+    #[test]
+    fn check_accepts_slice_within_an_id() {
+        assert_eq!(check("{{slice .Task.ID 0 12}}"), Ok(()));
+        assert!(check("{{slice .Task.ID 0 26}}").is_err());
     }
 
     #[test]

@@ -66,22 +66,29 @@ fn job_runs_each_slot_once_within_concurrency_limit() {
 }
 
 #[test]
-fn job_update_starts_new_run_and_deletes_previous_run() {
+fn job_update_starts_new_run_and_keeps_limited_history() {
     let mut harness = Harness::job(3, replicated("1", 5, 5));
     harness.run_until("the first run", |s| s.completed_slots().len() == 5);
     let first: Vec<TaskId> = harness.tasks.keys().copied().collect();
     harness.deploy_spec(replicated("2", 5, 5));
     harness.run_until("the second run", |s| s.completed_slots().len() == 5);
     harness.run_ticks(5);
-    assert!(first.iter().all(|id| !harness.tasks.contains_key(id)), "{:#?}", harness.tasks);
-    assert_eq!(harness.tasks.len(), 5);
+    assert!(first.iter().all(|id| harness.tasks[id].desired == DesiredState::Shutdown), "{:#?}", harness.tasks);
+    assert_eq!(harness.tasks.len(), 10);
     // An update also restarts a run that is in progress.
     harness.deploy_spec(replicated("3", 1, 5));
     harness.run_until("part of the third run", |s| s.completed_slots().len() == 2);
     harness.deploy_spec(replicated("4", 3, 3));
     harness.run_until("the fourth run", |s| s.completed_slots().len() == 3);
     harness.run_ticks(5);
-    assert_eq!((harness.tasks.len(), harness.active_count()), (3, 0));
+    assert_eq!((harness.completed_tasks().len(), harness.active_count()), (3, 0));
+    for run in 5..15 {
+        harness.deploy_spec(replicated(&run.to_string(), 1, 1));
+        harness.run_until("the next run", |s| s.completed_slots().len() == 1);
+    }
+    harness.run_ticks(5);
+    let in_first_slot = harness.tasks.values().filter(|t| t.slot == Slot::Replica(0)).count();
+    assert_eq!(in_first_slot, 1 + peer_model::limits::DEFAULT_TASK_HISTORY);
 }
 
 #[test]

@@ -104,13 +104,16 @@ fn ports_that_are_closed_in_running_tasks_cause_no_wait() {
 }
 
 #[test]
-fn served_ports_are_remembered_after_the_replaced_task_is_deleted() {
-    let mut harness = Harness::new();
-    harness.engine.behaviour.closed_ports = [4000].into();
-    harness.assign(assignment_beside(&[other(Running, &[4000])], DesiredState::Ready, publishing_all([4000, 5000])));
-    harness.assign(assignment_beside(&[], DesiredState::Running, publishing_all([4000, 5000])));
-    harness.run(secs(10));
-    assert_eq!(state(&harness), (Starting, vec![5000], vec![4000]));
+fn task_does_not_wait_for_a_replaced_task_that_has_stopped() {
+    for (open_before, closed) in [(&[4000][..], vec![4000]), (&[], vec![4000, 5000])] {
+        let mut harness = Harness::new();
+        harness.engine.behaviour.closed_ports = closed.into_iter().collect();
+        let spec = || publishing_all([4000, 5000]);
+        harness.assign(assignment_beside(&[other(Running, open_before)], DesiredState::Ready, spec()));
+        harness.assign(assignment_beside(&[], DesiredState::Running, spec()));
+        harness.run(secs(10));
+        assert_eq!(state(&harness).0, Running, "{open_before:?}");
+    }
 }
 
 #[test]
@@ -144,12 +147,12 @@ fn ports_published_later_are_probed_at_once() {
 }
 
 #[test]
-fn run_of_ports_is_probed_only_at_its_first_port_and_only_during_the_start() {
+fn run_of_ports_is_probed_only_at_its_lowest_ports_and_only_during_the_start() {
     let mut harness = Harness::new();
     harness.engine.behaviour.closed_ports = (100..200).collect();
     harness.assign(assignment(1, DesiredState::Running, publishing_all(100..200)));
     harness.run(secs(30));
-    assert_eq!(state(&harness), (Starting, vec![], vec![100]));
+    assert_eq!(state(&harness), (Starting, vec![], (100..132).collect()));
     harness.run(secs(31));
     let ops = harness.ops.len();
     harness.run(secs(60));
