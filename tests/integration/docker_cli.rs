@@ -112,7 +112,7 @@ async fn job_completes_once_and_reruns_on_update() {
     let output = cli.run(2, "service update --label-rm nothing five").await;
     assert!(output.contains("job complete"), "{output}");
     let second = task_ids("five").await;
-    assert!(second.len() == 5 && second.is_disjoint(&first), "{first:?} {second:?}");
+    assert!(second.len() == 10 && second.is_superset(&first), "{first:?} {second:?}");
     let output = cli.run(2, "service rollback five").await;
     assert!(output.contains("job complete"), "{output}");
     cli.run(0, "service rm five each").await;
