@@ -7,7 +7,7 @@ use crate::sim::exemptions::Exemption;
 use crate::sim::node::Nodes;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The disruption budget of each service, and the slots that count against it.
 #[derive(Debug, Default)]
@@ -17,6 +17,8 @@ pub struct BudgetChecker {
     /// running. Such a task may start serving while the decision is in transit. Otherwise an update
     /// to a working revision would have to wait until the broken revision times out.
     cancelled: BTreeSet<TaskId>,
+    /// The serving tasks that were stopped for replacement, by the task that each had replaced.
+    stopped_successors: BTreeMap<TaskId, Task>,
 }
 
 impl BudgetChecker {
@@ -63,6 +65,8 @@ impl BudgetChecker {
             return;
         }
         self.load_revisions(nodes, n, task.service);
+        let stopped_successor = self.stopped_successors.remove(&id).filter(|next| next.updated > task.updated);
+        self.stopped_successors.extend(task.replaces.map(|old| (old, task.clone())));
         if has_replacement || is_served(nodes, now, task.service, task.slot, id) {
             if self.budgets.starts_first_only_for_drain(&task) {
                 ctx.coverage.hit("a drain used start-first for a service that updates stop-first");
@@ -72,8 +76,11 @@ impl BudgetChecker {
         if self.cancelled.contains(&id) && ctx.is_exempt(Exemption::CancelledReplacement) {
             return;
         }
+        // A later update may have stopped the serving successor while this task was still
+        // deregistering. That later decision is the one that disrupts the slot.
+        let cause = stopped_successor.unwrap_or(task);
         let violations =
-            self.budgets.check_stop(&task, now, |service, slot| is_disruption_over(nodes, now, service, slot));
+            self.budgets.check_stop(&cause, now, |service, slot| is_disruption_over(nodes, now, service, slot));
         if !violations.is_empty() && (ctx.is_fault_free() || !ctx.is_exempt(Exemption::BudgetDuringFault)) {
             for violation in violations {
                 ctx.report(Some(violation));

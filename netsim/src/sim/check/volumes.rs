@@ -10,6 +10,7 @@ use crate::sim::exemptions::Exemption;
 use crate::sim::node::Nodes;
 use peer_core::Core;
 use peer_model::ids::{NodeId, TaskId};
+use peer_model::record::{Key, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of the volumes' data.
@@ -20,6 +21,14 @@ pub struct VolumeChecker {
     released: BTreeSet<String>,
 }
 
+/// Returns true if the newest binding that any node has puts the volume on another node than `n`.
+fn has_moved_away(nodes: &Nodes, n: usize, volume: &str) -> bool {
+    let key = Key::Volume(volume.to_owned());
+    let records = nodes.running_cores().filter_map(|(_, core)| core.inspect().store().record(&key));
+    let newest = records.max_by_key(|record| record.stamp).and_then(|record| record.value.as_ref());
+    matches!(newest, Some(Value::Volume(binding)) if binding.node != nodes[n].id)
+}
+
 impl VolumeChecker {
     /// Records that an operator has accepted the loss of a volume's data.
     pub fn record_release(&mut self, volume: &str) {
@@ -28,8 +37,13 @@ impl VolumeChecker {
 
     /// Checks V1 and V2 after node `n` started a container of `task`, which then changes the data.
     pub fn check_started(&mut self, ctx: &mut Context, nodes: &mut Nodes, n: usize, task: TaskId) {
+        let Some(volume) = nodes[n].engine.running(task).find_map(|c| c.volume()).map(str::to_owned) else { return };
+        // The old copy of a moved volume can still equal the latest data. Writing to it must not make
+        // the rightful copy look outdated.
+        if nodes[n].was_restored && has_moved_away(nodes, n, &volume) && ctx.is_exempt(Exemption::VolumeAfterRestore) {
+            return;
+        }
         let node = &mut nodes[n];
-        let Some(volume) = node.engine.running(task).find_map(|c| c.volume()).map(str::to_owned) else { return };
         if let Some(other) = node.engine.users_of(&volume).map(|c| c.plan.task).find(|other| *other != task)
             && !(node.was_restored && ctx.is_exempt(Exemption::VolumeAfterRestore))
         {
