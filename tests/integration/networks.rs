@@ -31,7 +31,10 @@ async fn created_network_has_its_subnet_at_once_and_can_be_removed() {
     assert!(list.contains("ingress"), "{list}");
 
     cli.try_run(0, "network create --subnet 10.9.0.0/16 other").await.expect_error("of network back");
-    cli.try_run(0, "network create -d bridge other").await.expect_error("--driver");
+    cli.run(0, "network create -d macvlan --config-from conf lan").await;
+    let lan = inspect(&cli, 0, "network inspect lan").await;
+    assert_eq!((&lan["Driver"], &lan["ConfigFrom"]["Network"]), (&json!("macvlan"), &json!("conf")));
+    assert_eq!(lan["IPAM"]["Config"], json!([]));
     assert_eq!(cli.run(0, "network rm ingress").await, "ingress\n");
     cli.try_run(0, "service create -d -p 18080:80 demo/greeter:1").await.expect_error("no ingress network");
     assert_eq!(cli.run(0, "network rm back").await, "back\n");
@@ -46,8 +49,9 @@ async fn stack_with_address_options_gets_virtual_ips_from_its_subnet() {
     let stack = "
 services:
   web: {image: 'demo/greeter:1', networks: {front: {aliases: [www]}}, ports: [5000]}
-  db: {image: 'demo/greeter:1', networks: [front], deploy: {endpoint_mode: dnsrr}}
+  db: {image: 'demo/greeter:1', networks: [front, local], deploy: {endpoint_mode: dnsrr}}
 networks:
+  local: {driver: bridge}
   front:
     internal: true
     driver_opts: {encrypted: ''}
@@ -60,6 +64,8 @@ networks:
     assert!(pretty.contains("Virtual IPs:\n ingress = 10.") && pretty.contains(" st_front = 10.9.0."), "{pretty}");
     let network = inspect(&cli, 0, "network inspect st_front").await;
     assert_eq!(network["Internal"], true);
+    let local = inspect(&cli, 0, "network inspect st_local").await;
+    assert_eq!((&local["Driver"], &local["Scope"]), (&json!("bridge"), &json!("swarm")));
     let endpoint = inspect(&cli, 0, "service inspect st_web").await["Endpoint"].take();
     assert_eq!((&endpoint["Spec"]["Mode"], &endpoint["VirtualIPs"][1]["NetworkID"]), (&json!("vip"), &network["Id"]));
     assert_eq!(inspect(&cli, 0, "service inspect st_db").await["Endpoint"], json!({ "Spec": {} }));

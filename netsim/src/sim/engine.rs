@@ -271,6 +271,7 @@ impl Engine {
             pid: c.is_running().then(|| 1_000 + i64::from(c.start_count)),
             address: c.address.filter(|_| c.is_running()),
             named_resources: String::new(),
+            bound_ports: Vec::new(),
         };
         EngineEvent::Observed(self.containers.iter().map(observed).collect())
     }

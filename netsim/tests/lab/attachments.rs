@@ -177,6 +177,46 @@ fn containers_keep_their_dns_settings_and_outside_access() {
 }
 
 #[test]
+fn tasks_use_node_local_networks_and_report_chosen_ports() {
+    let Some(cluster) = cluster_with_web() else { return };
+    for node in [1, 2] {
+        docker(&cluster, node, &format!("network create --config-only --subnet 10.202.{node}.0/24 conf"));
+    }
+    docker(&cluster, 1, "network create -d bridge --scope swarm --attachable --config-from conf lan");
+    create_service(&cluster, 1, "local", "--network lan -p 8081:5000");
+    create_service(&cluster, 2, "both", "--network lan --network front -p 8082:5000 -p mode=host,target=5000");
+    docker(&cluster, 1, "secret create --driver vault external");
+    create_service(&cluster, 1, "rejected", "--secret external --restart-condition none");
+
+    let [web, local, both] =
+        [(1, "web"), (1, "local"), (2, "both")].map(|(node, name)| cluster.wait_container(node, name));
+    wait_success(&cluster, 1, &local, "ip addr | grep -F 10.202.1.");
+    wait_success(&cluster, 2, &both, "ip addr | grep -F 10.202.2.");
+    wait_success(&cluster, 2, &both, REACH_WEB);
+    let get = |host: &str, port: &str| format!("timeout 5 wget -q -O - http://{host}:{port}/");
+    docker(&cluster, 1, &format!("run --rm --network lan {} {}", busybox_image(), get("local", "5000")));
+
+    let query = |args: &str| String::from_utf8(try_docker(&cluster, 1, args).stdout).unwrap();
+    let mut chosen = String::new();
+    cluster.wait_until(1, "the task reports its port", || {
+        let ports = query("service ps --format {{.Ports}} both");
+        chosen = ports.trim().trim_start_matches("*:").trim_end_matches("->5000/tcp").to_owned();
+        chosen.parse().is_ok_and(|port: u16| port != 0)
+    });
+    wait_success(&cluster, 1, &web, &get("both", "5000"));
+    for (node, port) in [(2, "8081"), (1, "8082"), (2, &chosen)] {
+        wait_success(&cluster, 1, &web, &get(&address(node).to_string(), port));
+    }
+    cluster.wait_until(1, "the task with the driver's secret is rejected", || {
+        query("service ps --no-trunc --format {{.Error}} rejected").contains("secret external needs the driver vault")
+    });
+
+    docker(&cluster, 1, "service rm both");
+    cluster.wait_until(2, "the idle networks are removed", || bridges(&cluster, 2).is_empty());
+    cluster.tear_down();
+}
+
+#[test]
 fn overlapping_subnet_replaces_a_leftover_bridge_but_not_a_route() {
     let Some(cluster) = Cluster::up(1) else { return };
     let run = format!("run --rm --network front {} true", busybox_image());

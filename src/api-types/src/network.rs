@@ -43,8 +43,7 @@ pub struct Network {
     /// that this node does not use.
     pub containers: Value,
     /// Driver-specific options.
-    #[serde(deserialize_with = "null_as_default")]
-    pub options: StringMap,
+    pub options: Option<StringMap>,
     /// The labels of the network.
     #[serde(deserialize_with = "null_as_default", serialize_with = "empty_as_null")]
     pub labels: StringMap,
@@ -76,8 +75,8 @@ pub struct NetworkPeer {
 pub struct NetworkAttachment {
     /// The network.
     pub network: SwarmNetwork,
-    /// The task's addresses, in CIDR notation.
-    #[serde(deserialize_with = "null_as_default")]
+    /// The task's addresses, in CIDR notation. Empty on a node-local network.
+    #[serde(deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
 }
 
@@ -123,6 +122,9 @@ pub struct SwarmNetworkSpec {
     /// Whether this is the ingress network.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ingress: bool,
+    /// The network from which each node copies the settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config_from: Option<NetworkConfigReference>,
     /// The requested subnets.
     #[serde(rename = "IPAMOptions")]
     pub ipam_options: IpamOptions,
@@ -135,6 +137,7 @@ pub struct SwarmNetworkSpec {
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkDriver {
     /// The name of the driver.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// Driver-specific options.
     #[serde(deserialize_with = "null_as_default", skip_serializing_if = "StringMap::is_empty")]
@@ -182,7 +185,7 @@ lossless_struct! {
     pub struct NetworkCreateRequest {
         /// The name.
         pub name: Option<String> = "Name",
-        /// The driver. A cluster network needs `overlay`.
+        /// The driver. Only `overlay` connects containers on different nodes.
         pub driver: Option<String> = "Driver",
         /// Whether the network belongs to the cluster or to one node.
         pub scope: Option<Scope> = "Scope",
@@ -198,9 +201,9 @@ lossless_struct! {
         pub attachable: Option<bool> = "Attachable",
         /// Whether to create the ingress network, after the previous one was removed.
         pub ingress: Option<bool> = "Ingress",
-        /// Whether the network only holds settings. Not supported.
+        /// Whether the network only holds settings. Such a network belongs to one node.
         pub config_only: Option<bool> = "ConfigOnly",
-        /// The network from which to copy the settings. Not supported.
+        /// The network from which to copy the settings on each node.
         pub config_from: Option<NetworkConfigReference> = "ConfigFrom",
         /// Driver-specific options.
         pub options: Option<StringMap> = "Options",
@@ -243,7 +246,7 @@ lossless_struct! {
     pub struct Ipam {
         /// The subnets.
         pub config: Option<Vec<IpamConfig>> = "Config",
-        /// The IPAM driver. Only `default` is supported.
+        /// The IPAM driver. An overlay always uses `default`.
         pub driver: Option<String> = "Driver",
         /// Driver-specific options.
         pub options: Option<StringMap> = "Options",

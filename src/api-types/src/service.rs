@@ -106,7 +106,8 @@ pub struct VirtualIp {
     /// The ID of the network.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// The address, in CIDR notation.
+    /// The address, in CIDR notation. Empty on a node-local network.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub addr: String,
 }
 

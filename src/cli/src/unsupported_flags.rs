@@ -64,8 +64,8 @@ const UNSUPPORTED: &[UnsupportedFlags] = &[
     },
     UnsupportedFlags {
         commands: &["network create"],
-        flags: &["--scope", "--config-only", "--config-from", "--ipam-driver", "--ipam-opt"],
-        reason: "cluster networks always use the overlay driver and the built-in address management",
+        flags: &["--scope", "--config-only", "--ipam-driver", "--ipam-opt"],
+        reason: "this command creates cluster networks, which use the built-in address management",
         alternative: "remove the flag, or create a network of one node with: docker network create",
     },
     // The remaining flags are not available on these commands in Swarm either. Most of them belong

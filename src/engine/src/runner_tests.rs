@@ -111,6 +111,7 @@ fn observed(name: String) -> ObservedContainer {
         pid: None,
         address: None,
         named_resources: String::new(),
+        bound_ports: Vec::new(),
     }
 }
 

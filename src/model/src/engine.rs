@@ -5,7 +5,7 @@
 use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use crate::object::{ResolvedFile, ResolvedNetwork};
 use crate::spec::template::TemplateContext;
-use crate::spec::{PublishedPort, TaskSpec};
+use crate::spec::{Protocol, PublishedPort, TaskSpec};
 use crate::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -196,6 +196,19 @@ pub struct ObservedContainer {
     pub address: Option<IpAddr>,
     /// Value of the container's [`crate::generic_resources::RESOURCE_NAMES_LABEL`] label.
     pub named_resources: String,
+    /// The container's ports that are bound on the node. Empty if they are not known.
+    pub bound_ports: Vec<BoundPort>,
+}
+
+/// A port of a container that the engine has bound on the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BoundPort {
+    /// Transport protocol.
+    pub protocol: Protocol,
+    /// The container's port.
+    pub target: u16,
+    /// The port on the node.
+    pub published: u16,
 }
 
 /// Lifecycle state of a container.

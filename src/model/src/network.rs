@@ -24,6 +24,8 @@ use std::ops::RangeInclusive;
 
 /// Name of the built-in network that carries the traffic of published ports between nodes.
 pub const INGRESS_NETWORK: &str = "ingress";
+/// The driver of the networks that span nodes.
+pub const OVERLAY: &str = "overlay";
 /// The interface in a node's own network namespace that leads to the ingress network.
 pub const INGRESS_INTERFACE: &str = "peer-ingress";
 /// Prefix of the names of the bridges that represent cluster networks on a node.
@@ -56,6 +58,20 @@ impl ObjectId {
 pub fn bridge_name(network: ObjectId) -> String {
     let id = network.to_string();
     format!("{BRIDGE_PREFIX}{}", &id[id.len() - 12..])
+}
+
+/// Returns true if a network's spec names a driver other than [`OVERLAY`], such as `macvlan`.
+///
+/// The leader allocates nothing for such a network. Each node creates it on its own engine when a
+/// container needs it, and that engine assigns the addresses.
+pub fn is_node_local(spec_json: &str) -> bool {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct SpecFields {
+        driver: Option<String>,
+    }
+    let driver = serde_json::from_str(spec_json).ok().and_then(|fields: SpecFields| fields.driver);
+    driver.is_some_and(|driver| !["", OVERLAY].contains(&driver.as_str()))
 }
 
 /// Returns true if the two prefixes have an address in common.
@@ -232,11 +248,12 @@ impl NetworkSpec {
     /// The maximum number of auxiliary addresses.
     const MAX_RESERVED: usize = 64;
 
-    /// Parses the body of `POST /networks/create`. IPv6 subnets are checked for syntax only.
+    /// Parses the body of `POST /networks/create`. Only the first IPv4 subnet is used. The others
+    /// are checked for syntax only.
     ///
     /// # Errors
     ///
-    /// Fails if an address is malformed or outside its subnet, or if there are two IPv4 subnets.
+    /// Fails if an address is malformed or outside its subnet.
     pub fn parse(spec_json: &str) -> Result<Self, NetworkSpecError> {
         let invalid = |reason| NetworkSpecError { field: "IPAM.Config", reason };
         let request: NetworkCreateRequest = serde_json::from_str(spec_json).map_err(|e| invalid(e.to_string()))?;
@@ -255,14 +272,12 @@ impl NetworkSpec {
             return range.or(gateway).map_or(Ok(()), |text| Err(format!("{text} needs a subnet: set --subnet too")));
         };
         let subnet = match text.parse() {
-            Ok(IpNet::V4(subnet)) => subnet,
-            Ok(IpNet::V6(_)) => return Ok(()),
+            Ok(IpNet::V4(subnet)) if self.subnet.is_none() => subnet,
+            Ok(_) => return Ok(()),
             Err(_) => return Err(format!("invalid subnet {text}: expected ADDRESS/BITS, such as 10.9.0.0/24")),
         };
         check_prefix(subnet)?;
-        if let Some(first) = self.subnet.replace(subnet) {
-            return Err(format!("a network has one IPv4 subnet, but both {first} and {subnet} are given"));
-        }
+        self.subnet = Some(subnet);
         let host = |role: &str, text: &str| {
             let address = text.parse().ok().filter(|address| is_host_address(subnet, *address));
             address.ok_or_else(|| format!("invalid {role} {text}: expected a host address in {subnet}"))
@@ -435,7 +450,7 @@ mod tests {
             gateway: "10.9.0.9".parse().ok(),
             reserved: BTreeSet::from([Ipv4Addr::new(10, 9, 4, 7)]),
         };
-        assert_eq!(parse(&format!(r#"{{"Subnet": "fd00::/64"}}, {ipv4}"#)), Ok(expected));
+        assert_eq!(parse(&format!(r#"{{"Subnet": "fd00::/64"}}, {ipv4}, {{"Subnet": "10.8.0.0/24"}}"#)), Ok(expected));
     }
 
     #[test]
@@ -449,7 +464,7 @@ mod tests {
             (r#"{"Subnet": "10.9.0.0/24", "Gateway": "10.9.0.255"}"#, "invalid gateway"),
             (r#"{"Subnet": "10.9.0.0/24", "IPRange": "10.9.0.0/16"}"#, "invalid IP range"),
             (r#"{"Gateway": "10.9.0.1"}"#, "needs a subnet"),
-            (r#"{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0/24"}"#, "one IPv4 subnet"),
+            (r#"{"Subnet": "10.9.0.0/24"}, {"Subnet": "10.8.0.0"}"#, "expected ADDRESS/BITS"),
         ] {
             let error = parse(config).unwrap_err().to_string();
             assert!(error.contains(expected), "{config}: {error}");

@@ -10,7 +10,7 @@ use crate::ids::{ClusterId, ObjectId, PublicId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
 use crate::network::OverlayAttachment;
 use crate::time::WallTime;
-use peer_api_types::ResourceKind;
+use peer_api_types::{ObjectSpec, ResourceKind};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -200,6 +200,15 @@ pub fn template_driver(spec_json: &str) -> Option<String> {
     fields.templating.map(|driver| driver.name).filter(|name| !name.is_empty())
 }
 
+/// Returns the name of the plugin that provides a secret's content, if its spec names one.
+pub fn secret_driver(spec_json: &str) -> Option<String> {
+    // Fast path: this runs for every secret of every task, and few secrets have a driver.
+    if !spec_json.contains("Driver") {
+        return None;
+    }
+    serde_json::from_str::<ObjectSpec>(spec_json).ok()?.driver?.name.filter(|name| !name.is_empty())
+}
+
 /// A service's reference to a secret or config, and the file that holds it in the container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileRef {
@@ -262,6 +271,16 @@ pub enum FileContentError {
         /// The template engine's message.
         reason: String,
     },
+    /// A plugin would have to provide the content.
+    #[error(
+        "secret {name} needs the driver {driver}, but peer runs no secret drivers: create the secret with its content"
+    )]
+    Driver {
+        /// The name of the secret.
+        name: String,
+        /// The name of the plugin.
+        driver: String,
+    },
     /// The content is still encrypted.
     #[error("{} {name} could not be decrypted on this node", .kind.as_str())]
     Encrypted {
@@ -282,6 +301,7 @@ impl ResolvedFile {
             FileContent::TemplateError(reason) => {
                 Err(FileContentError::Template { kind, name, reason: reason.clone() })
             }
+            FileContent::FromDriver(driver) => Err(FileContentError::Driver { name, driver: driver.clone() }),
             FileContent::Encrypted(_) => Err(FileContentError::Encrypted { kind, name }),
         }
     }
@@ -294,6 +314,8 @@ pub enum FileContent {
     Removed,
     /// Expanding the template failed with this error.
     TemplateError(String),
+    /// The secret names this driver, so the container cannot be created.
+    FromDriver(String),
     /// Content that is still encrypted.
     Encrypted(Vec<u8>),
     /// Plaintext content.
@@ -305,13 +327,14 @@ impl fmt::Debug for FileContent {
         match self {
             FileContent::Removed => f.write_str("Removed"),
             FileContent::TemplateError(reason) => write!(f, "TemplateError({reason:?})"),
+            FileContent::FromDriver(driver) => write!(f, "FromDriver({driver:?})"),
             FileContent::Encrypted(bytes) => write!(f, "Encrypted({} bytes)", bytes.len()),
             FileContent::Plain(bytes) => write!(f, "Plain({} bytes)", bytes.len()),
         }
     }
 }
 
-/// A network to attach to a container. The engine driver creates it as a bridge on the local node.
+/// A network to attach to a container. The engine driver creates it on the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedNetwork {
     /// Id of the cluster network.
@@ -321,12 +344,12 @@ pub struct ResolvedNetwork {
     /// Body of Docker's `POST /networks/create` as the operator sent it. `None` if the network was
     /// removed.
     pub spec_json: Option<String>,
-    /// DNS names that the engine must serve for the container. Empty if `overlay` is set, because
-    /// they would hide the cluster's answers.
+    /// DNS names that the engine must serve for the container. Empty if any of its networks has an
+    /// `overlay`, because they would hide the cluster's answers.
     pub aliases: Vec<String>,
     /// See [`NetworkRef::driver_options`].
     pub driver_options: BTreeMap<String, String>,
-    /// The container's place in the cluster network. With `None`, the bridge is local to this node.
+    /// The container's place in the cluster network. With `None`, the network is local to this node.
     pub overlay: Option<OverlayAttachment>,
 }
 

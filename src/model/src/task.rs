@@ -196,6 +196,9 @@ pub struct TaskStatus {
     pub open_ports: Option<BTreeSet<u16>>,
     /// The published TCP ports that were probed and have accepted no connection so far.
     pub closed_ports: BTreeSet<u16>,
+    /// The numbers that the engine chose for the host-mode ports without a published port, in the
+    /// order of the spec. Empty until they are known.
+    pub chosen_ports: Vec<u16>,
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
@@ -242,6 +245,7 @@ impl TaskStatus {
             will_not_restart: false,
             open_ports: None,
             closed_ports: BTreeSet::new(),
+            chosen_ports: Vec::new(),
         }
     }
 

@@ -5,10 +5,12 @@
 
 use super::state_machine::TaskMachine;
 use super::{Output, TaskContext};
-use peer_model::engine::ContainerState;
+use peer_model::engine::{BoundPort, ContainerState};
 use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
+use peer_model::spec::PublishedPort;
 use peer_model::task::TaskPhase;
+use std::collections::BTreeSet;
 
 impl TaskMachine {
     /// Advances the status to `phase`. Does nothing if the attempt has already reached it.
@@ -33,10 +35,13 @@ impl TaskMachine {
         }
     }
 
-    /// Copies the container's id and pid into the status, once they have been observed.
+    /// Copies the container's id, pid and ports into the status, once they have been observed.
     pub(super) fn record_container(&mut self, ctx: &TaskContext<'_>) {
         let Some(container) = self.current_container(ctx.containers) else { return };
         let (id, pid) = (container.id.clone(), container.pid);
+        if let Some(ports) = self.spec().and_then(|spec| chosen_ports(spec.host_ports(), &container.bound_ports)) {
+            self.status.chosen_ports = ports;
+        }
         self.status.container_id = Some(id);
         if let (Some(_), ContainerState::Running { .. }) = (pid, &container.state) {
             self.status.pid = pid;
@@ -70,5 +75,42 @@ impl TaskMachine {
         );
         self.published_status = Some(self.status.clone());
         ctx.outbox.queue.push_back(Output::Status(self.status.clone()));
+    }
+}
+
+/// Returns the bound number of each requested port that has no published port, or `None` if one is
+/// not known. A container's port can be published several times, with and without a number.
+fn chosen_ports<'a>(requested: impl Iterator<Item = &'a PublishedPort>, bound: &[BoundPort]) -> Option<Vec<u16>> {
+    let (unnumbered, numbered): (Vec<&PublishedPort>, Vec<_>) = requested.partition(|port| port.published == 0);
+    if unnumbered.is_empty() {
+        return None;
+    }
+    let mut taken: BTreeSet<_> = numbered.iter().map(|port| (port.protocol, port.published)).collect();
+    let choose = |port: &PublishedPort| {
+        let candidates = bound.iter().filter(|bound| (bound.protocol, bound.target) == (port.protocol, port.target));
+        candidates.map(|bound| bound.published).find(|number| taken.insert((port.protocol, *number)))
+    };
+    unnumbered.into_iter().map(choose).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_model::spec::Protocol::{Tcp, Udp};
+    use peer_model::spec::PublishMode;
+
+    #[test]
+    fn chosen_ports_follow_the_spec_and_skip_requested_numbers() {
+        let requested = [(Udp, 0), (Tcp, 0), (Tcp, 8_080), (Tcp, 0)].map(|(protocol, published)| PublishedPort {
+            name: String::new(),
+            protocol,
+            target: 80,
+            published,
+            mode: PublishMode::Host,
+        });
+        let bound = [(Tcp, 8_080), (Tcp, 40_000), (Tcp, 40_001), (Udp, 40_000)]
+            .map(|(protocol, published)| BoundPort { protocol, target: 80, published });
+        assert_eq!(chosen_ports(requested.iter(), &bound), Some(vec![40_000, 40_000, 40_001]));
+        assert_eq!(chosen_ports(requested.iter(), &[]), None);
     }
 }

@@ -29,6 +29,7 @@ fn api_responses_match_swarm() {
     services::additional_specs(&mut pair);
     generated_specs::specs(&mut pair);
     networks::networks(&mut pair);
+    networks::node_local(&mut pair);
     networks::ingress(&mut pair);
     cluster::settings(&mut pair);
     cluster::leave_and_init(&mut pair);

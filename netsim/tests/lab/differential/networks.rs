@@ -1,7 +1,9 @@
 //! Requests for `/networks`.
 
 use super::harness::Pair;
-use netsim::lab::image;
+use super::services::{remove, spec, tasks_of, wait_for_task};
+use crate::support::TIMEOUT;
+use netsim::lab::{image, wait_until};
 use serde_json::{Value, json};
 
 const CREATE: &str = "/networks/create";
@@ -75,13 +77,10 @@ pub fn networks(pair: &mut Pair) {
     }
     pair.tolerate("invalid-input", "status").post(CREATE, json!({ "Name": "", "Driver": "overlay" }));
     let two_subnets = json!({ "Config": [{ "Subnet": "10.8.0.0/24" }, { "Subnet": "10.8.1.0/24" }] });
-    for (id, body) in [
-        ("plugins", json!({ "Name": "extra", "Driver": "bridge", "Scope": "swarm" })),
-        ("networks", json!({ "Name": "extra", "Driver": "overlay", "IPAM": two_subnets })),
-    ] {
-        pair.tolerate(id, "status").post(CREATE, body);
-        pair.swarm.send("DELETE", "/networks/extra", "");
-    }
+    pair.post(CREATE, json!({ "Name": "extra", "Driver": "overlay", "IPAM": two_subnets }));
+    pair.wait_for("/networks/extra", |network| network["IPAM"]["Config"][0]["Gateway"].is_string());
+    pair.tolerate("networks", "/IPAM/Config/1/Gateway").only("/IPAM").get("/networks/extra");
+    pair.delete("/networks/extra");
 
     pair.post("/services/create", idle_service("attached", json!([{ "Target": "plain" }]), json!([])));
     pair.delete("/networks/plain");
@@ -94,6 +93,55 @@ pub fn networks(pair: &mut Pair) {
     pair.delete("/networks/rich");
     create(pair, "plain", json!({ "Name": "plain", "Driver": "overlay" }));
     pair.delete("/networks/plain");
+}
+
+/// Compares cluster networks whose driver is local to each node.
+pub fn node_local(pair: &mut Pair) {
+    let ipam = json!({ "Config": [{ "Subnet": "10.12.0.0/24", "Gateway": "10.12.0.1" }] });
+    let request = |name: &str, driver: &str, fields: Value| {
+        let mut body = json!({ "Name": name, "Driver": driver, "Scope": "swarm" });
+        body.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        body
+    };
+    let from = |name: &str| json!({ "Network": name });
+    pair.post(CREATE, json!({ "Name": "conf", "ConfigOnly": true, "IPAM": ipam }));
+    for (name, driver, fields) in [
+        ("copied", "bridge", json!({ "ConfigFrom": from("conf") })),
+        ("unconfigured", "bridge", json!({ "ConfigFrom": from("missing") })),
+        ("mac", "macvlan", json!({ "IPAM": ipam, "Options": { "parent": "eth0" }, "Labels": { "a": "b" } })),
+        ("ip", "ipvlan", json!({ "Internal": true, "Attachable": true })),
+    ] {
+        pair.post(CREATE, request(name, driver, fields));
+        pair.wait_for(&format!("/networks/{name}"), |network| network["Driver"] == driver);
+        pair.get(&format!("/networks/{name}"));
+    }
+    pair.get(r#"/networks?filters={"driver":["macvlan"]}"#);
+    for (driver, fields) in [
+        ("", json!({})),
+        ("bridge", json!({ "Ingress": true })),
+        ("bridge", json!({ "ConfigOnly": true })),
+        ("bridge", json!({ "ConfigFrom": from("conf"), "Labels": { "a": "b" } })),
+        ("bridge", json!({ "ConfigFrom": from("conf"), "Options": { "a": "b" } })),
+    ] {
+        pair.post(CREATE, request("bad", driver, fields));
+    }
+
+    for (name, desired, state) in [("copied", "running", "running"), ("unconfigured", "shutdown", "rejected")] {
+        pair.post("/services/create", spec(name, json!({ "T.Networks": [{ "Target": name }] })));
+        wait_for_task(pair, name, desired, state);
+        pair.only("/Endpoint").get(&format!("/services/{name}"));
+        pair.only("/0/NetworksAttachments").get(&tasks_of(name));
+    }
+    pair.only("/IPAM").get("/networks/copied");
+    pair.delete("/networks/copied");
+    remove(pair, &["copied", "unconfigured"]);
+    for name in ["copied", "unconfigured", "mac", "ip"] {
+        pair.delete(&format!("/networks/{name}"));
+    }
+    // Swarm refuses the removal until its engine has removed the network that depends on this one.
+    for server in [&pair.swarm, &pair.peer] {
+        wait_until("conf is removed", TIMEOUT, || server.send("DELETE", "/networks/conf", "").status == 204).unwrap();
+    }
 }
 
 pub fn ingress(pair: &mut Pair) {

@@ -6,7 +6,7 @@ use netsim::lab::busybox_image;
 use serde_json::{Value, json};
 
 /// Returns the spec of a service whose task runs until it is stopped, with `changes` applied.
-fn spec(name: &str, changes: Value) -> Value {
+pub fn spec(name: &str, changes: Value) -> Value {
     let container = json!({ "Image": busybox_image(), "Command": ["sleep", "600"], "StopGracePeriod": 0 });
     let mut spec = json!({ "Name": name, "TaskTemplate": { "ContainerSpec": container } });
     set(&mut spec, "T.RestartPolicy.Condition", json!("none"));
@@ -16,22 +16,24 @@ fn spec(name: &str, changes: Value) -> Value {
     spec
 }
 
-fn tasks_of(service: &str) -> String {
+pub fn tasks_of(service: &str) -> String {
     format!(r#"/tasks?filters={{"service":["{service}"]}}"#)
 }
 
 /// Waits until the service has one task, which has these states.
-fn wait_for_task(pair: &mut Pair, service: &str, desired: &str, state: &str) {
+pub fn wait_for_task(pair: &mut Pair, service: &str, desired: &str, state: &str) {
     pair.wait_for(&tasks_of(service), |tasks| {
         tasks[0]["DesiredState"] == desired && tasks[0]["Status"]["State"] == state && tasks[1].is_null()
     });
 }
 
-fn remove(pair: &mut Pair, services: &[&str]) {
+pub fn remove(pair: &mut Pair, services: &[&str]) {
     for service in services {
         pair.delete(&format!("/services/{service}"));
     }
-    pair.wait_for("/tasks", |tasks| *tasks == json!([]));
+    // Docker 20.10 sometimes keeps the finished tasks of a removed job.
+    let is_of_job = |task: &Value| task["JobIteration"].is_object();
+    pair.wait_for("/tasks", |tasks| tasks.as_array().is_some_and(|tasks| tasks.iter().all(is_of_job)));
 }
 
 pub fn lifecycle(pair: &mut Pair) {
@@ -112,6 +114,7 @@ pub fn endpoints(pair: &mut Pair) {
         ("vip", json!({ "T.Networks": networks, "EndpointSpec.Mode": "vip" })),
         ("dnsrr", json!({ "T.Networks": networks, "EndpointSpec.Mode": "dnsrr" })),
         ("host-port", json!({ "EndpointSpec.Ports": ports("host", 8_081) })),
+        ("chosen-port", json!({ "EndpointSpec.Ports": ports("host", 0) })),
     ];
     for (name, changes) in &cases {
         pair.post("/services/create", spec(name, changes.clone()));
@@ -120,6 +123,10 @@ pub fn endpoints(pair: &mut Pair) {
         wait_for_task(pair, name, "running", "running");
         pair.get(&format!("/services/{name}"));
     }
+    // Each engine chooses its own number.
+    pair.wait_for(&tasks_of("chosen-port"), |tasks| {
+        tasks[0]["Status"]["PortStatus"]["Ports"][0]["PublishedPort"].is_u64()
+    });
     let published =
         |name| spec(name, json!({ "EndpointSpec.Ports": ports("ingress", 8_080), "Mode.Replicated.Replicas": 0 }));
     pair.post("/services/create", published("ingress-port"));
@@ -136,7 +143,7 @@ pub fn endpoints(pair: &mut Pair) {
         pair.tolerate("predefined-networks", "/Spec/TaskTemplate/Networks/0/Target");
         pair.tolerate("predefined-networks", "/Endpoint/VirtualIPs").get(&format!("/services/{name}"));
     }
-    remove(pair, &["plain", "outer", "vip", "dnsrr", "host-port", "ingress-port", "bridge", "host"]);
+    remove(pair, &["plain", "outer", "vip", "dnsrr", "host-port", "chosen-port", "ingress-port", "bridge", "host"]);
     pair.delete("/networks/front");
 }
 

@@ -1,14 +1,14 @@
 //! Handlers for `/networks`.
 //!
-//! The agent handles cluster networks (driver `overlay`, scope `swarm`) and forwards all other
-//! requests to the engine. On each node, a local bridge implements a cluster network. Lists show
-//! the cluster network and hide its bridge.
+//! The agent handles cluster networks (driver `overlay` or scope `swarm`) and forwards all other
+//! requests to the engine. On each node, a network of the engine implements a cluster network: a
+//! bridge for an overlay, or else one with the requested driver. Lists hide that network.
 
 use crate::backend::SnapshotScope;
 use crate::filters::Filters;
 use crate::handlers::service;
 use crate::passthrough::FetchError;
-use crate::render::network::{OVERLAY, network, predefined_network, requested_subnets};
+use crate::render::network::{driver, ipam_driver, network, predefined_network, requested_subnets};
 use crate::render::raw_object::RawObject;
 use crate::request::{self, ParsedRequest, Query};
 use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
@@ -28,7 +28,7 @@ use peer_engine::docker::networks::MTU;
 use peer_model::engine::LABEL_NETWORK;
 use peer_model::ids::{NodeId, ObjectId};
 use peer_model::limits::MAX_API_BODY_BYTES;
-use peer_model::network::{INGRESS_NETWORK, NETWORK_MTU, NetworkSpec};
+use peer_model::network::{INGRESS_NETWORK, NETWORK_MTU, NetworkSpec, OVERLAY, is_node_local};
 use peer_model::object::ObjectKind;
 use peer_model::spec::{BRIDGE_NETWORK, HOST_NETWORK, SpecError, SwarmError};
 use serde::Serialize;
@@ -248,7 +248,7 @@ async fn list(api: &Api, request: Request) -> ApiResult {
 fn matches(filters: &Filters, view: &NetworkView) -> bool {
     filters.contains("name", &view.object.name)
         && filters.contains("id", &view.object.public_id().to_string())
-        && filters.any("driver", |driver| driver == OVERLAY)
+        && filters.any("driver", |name| name == driver(view))
         && filters.any("scope", |scope| scope == "swarm")
         && filters.any("type", |kind| kind == "custom")
         && filters.any("dangling", |flag| matches!(flag, "true" | "1"))
@@ -277,9 +277,14 @@ async fn detailed_network(api: &Api, view: &NetworkView) -> Result<Network, ApiE
     let rendered = network(view);
     let Some(engine) = api.engine.as_ref().filter(|_| !view.is_ingress) else { return Ok(rendered) };
     let bridge = engine.get_json::<Network>(&format!("/networks/{}", rendered.name)).await.ok();
-    let Some(bridge) = bridge.filter(|bridge| bridge.labels.get(LABEL_NETWORK) == Some(&rendered.id)) else {
+    let Some(bridge) = bridge.filter(|bridge| bridge.labels.get(LABEL_NETWORK) == Some(&view.object.id.to_string()))
+    else {
         return Ok(rendered);
     };
+    if is_node_local(&view.object.spec_json) {
+        let Network { containers, ipam, options, enable_ipv6, .. } = bridge;
+        return Ok(Network { containers, ipam, options, enable_ipv6, ..rendered });
+    }
     let snapshot = api.backend.snapshot(SnapshotScope { tasks: true, ..SnapshotScope::NODES }).await?;
     let tasks =
         snapshot.tasks.iter().filter(|task| task.is_running() && task.task.addresses.contains_key(&view.object.id));
@@ -290,19 +295,66 @@ async fn detailed_network(api: &Api, view: &NetworkView) -> Result<Network, ApiE
     Ok(Network { containers: bridge.containers, peers, ..rendered })
 }
 
-/// Rejects settings that would otherwise fail only when a task uses the network. Returns warnings
+/// Rejects settings that conflict with `ConfigFrom`, as the engine does.
+fn check_config_from(spec: &NetworkCreateRequest) -> Result<(), ApiError> {
+    let is_set = |map: &Option<BTreeMap<String, String>>| map.as_ref().is_some_and(|map| !map.is_empty());
+    let settings = if !has_config_from(spec) {
+        return Ok(());
+    } else if has_ipam_settings(spec) || spec.enable_ipv6 == Some(true) || is_set(&spec.labels) {
+        "user specified configurations"
+    } else if is_set(&spec.options) {
+        "network driver options"
+    } else {
+        return Ok(());
+    };
+    let reason = format!(
+        "{settings} are not supported if the network depends on a configuration network: set them on that network"
+    );
+    Err(ApiError::new(StatusCode::FORBIDDEN, reason))
+}
+
+fn has_config_from(spec: &NetworkCreateRequest) -> bool {
+    spec.config_from.as_ref().is_some_and(|from| !from.network.is_empty())
+}
+
+fn has_ipam_settings(spec: &NetworkCreateRequest) -> bool {
+    let has_options = spec.ipam.iter().flat_map(|ipam| &ipam.options).any(|options| !options.is_empty());
+    has_options || ipam_driver(spec) != "default" || !requested_subnets(spec).is_empty()
+}
+
+/// Validates a network with a node-local driver. Returns a warning if it has ignored settings.
+fn validate_node_local(spec: &NetworkCreateRequest) -> Result<Vec<Warning>, ApiError> {
+    if spec.ingress == Some(true) {
+        let reason = "Ingress network can only be global scope network: use the overlay driver";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+    }
+    let has_settings = has_ipam_settings(spec) || spec.options.as_ref().is_some_and(|options| !options.is_empty());
+    let message = "address settings and driver options have no effect on a node-local network: set them on each node with `docker network create --config-only`, and create this network with --config-from";
+    Ok(Vec::from_iter(has_settings.then(|| Warning::new(WarningCode::NoEffect, message.to_owned()))))
+}
+
+/// Rejects settings that would otherwise fail only when a task uses the overlay. Returns warnings
 /// for ignored options. The core validates the addresses.
-fn validate_spec(spec: &NetworkCreateRequest, is_encrypted: bool) -> Result<Vec<Warning>, ApiError> {
+fn validate_overlay(spec: &NetworkCreateRequest, is_encrypted: bool) -> Result<Vec<Warning>, ApiError> {
     let default_ipam = Ipam::default();
     let ipam = spec.ipam.as_ref().unwrap_or(&default_ipam);
-    let driver = ipam.driver.as_deref().unwrap_or_default();
-    if !["", "default"].contains(&driver) {
-        return Err(ApiError::unsupported_field(
-            "IPAM.Driver",
-            format!("{driver:?}: only the default driver is supported"),
+    let mut messages = Vec::new();
+    if ipam_driver(spec) != "default" {
+        messages.push(format!(
+            "IPAM driver {} has no effect: the cluster allocates the addresses itself",
+            ipam_driver(spec)
         ));
     }
-    let mut messages = Vec::new();
+    if has_config_from(spec) {
+        messages
+            .push("the configuration network has no effect: an overlay has the same settings on every node".to_owned());
+    }
+    let (ipv6, ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec).into_iter().partition(IpamConfig::is_ipv6);
+    for configs in [ipv4, ipv6] {
+        let mut subnets = configs.into_iter().filter_map(|config| config.subnet);
+        let first = subnets.next().unwrap_or_default();
+        messages.extend(subnets.map(|subnet| format!("subnet {subnet} has no effect: the network uses only {first}")));
+    }
     messages.extend(ipam.options.iter().flatten().map(|(key, _)| format!("IPAM option {key} has no effect")));
     if spec.ingress == Some(true) {
         if spec.attachable == Some(true) {
@@ -355,7 +407,8 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let mut spec: NetworkCreateRequest = request::json(&call.body)?;
     drop_unknown_keys(&mut spec).map_err(request::wrong_type)?;
     let (name, driver) = (spec.name.as_deref().unwrap_or_default(), spec.driver.as_deref().unwrap_or_default());
-    let is_for_cluster = driver == OVERLAY || spec.scope == Some(Scope::Swarm);
+    // A network that only holds settings always belongs to one engine.
+    let is_for_cluster = (driver == OVERLAY || spec.scope == Some(Scope::Swarm)) && spec.config_only != Some(true);
     let is_builtin = is_for_cluster && [HOST_NETWORK, "bridge"].contains(&name);
     let existing = networks(api).await?;
     if is_builtin || existing.iter().any(|view| view.object.name == name) {
@@ -367,15 +420,17 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     if !is_for_cluster {
         return forward(api, segments, Request::from_parts(parts, Body::from(call.body))).await;
     }
-    if driver != OVERLAY {
-        return Err(ApiError::unsupported_field(
-            "Driver",
-            format!("{driver:?} is not supported for cluster networks: use overlay"),
-        ));
+    if driver.is_empty() {
+        let swarm_text =
+            "rpc error: code = InvalidArgument desc = driver name: if driver is specified name is required";
+        return Err(ApiError::invalid_field("Driver", "expected a name, such as overlay").after_swarm_text(swarm_text));
     }
-    if spec.config_only == Some(true) || spec.config_from.as_ref().is_some_and(|from| !from.network.is_empty()) {
-        return Err(ApiError::unsupported_field("ConfigOnly", "not supported for networks of the cluster"));
-    }
+    check_config_from(&spec)?;
+    let ignored = if driver == OVERLAY {
+        validate_overlay(&spec, api.backend.snapshot(SnapshotScope::CLUSTER).await?.network_status.settings.encrypted)?
+    } else {
+        validate_node_local(&spec)?
+    };
     let is_ingress = spec.ingress == Some(true);
     if is_ingress && let Some(view) = existing.iter().find(|view| view.is_ingress) {
         let id = view.object.public_id();
@@ -386,8 +441,6 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
         let reason = format!("operation is not permitted on predefined {name} network");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
-    let ignored =
-        validate_spec(&spec, api.backend.snapshot(SnapshotScope::CLUSTER).await?.network_status.settings.encrypted)?;
     let spec_json = json!(spec).to_string();
     let create_request = if is_ingress {
         CoreRequest::CreateIngress { spec_json }
@@ -396,7 +449,8 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     };
     let receipt = api.backend.request(create_request).await?;
     let mut warnings = receipt.warnings;
-    if let Ok(id) = receipt.id.parse()
+    if driver == OVERLAY
+        && let Ok(id) = receipt.id.parse()
         && warnings.iter().all(|warning| warning.code != WarningCode::Pending)
     {
         // After a timeout the network exists anyway, and gets its subnet when there is a leader.

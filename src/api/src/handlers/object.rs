@@ -19,7 +19,7 @@ use peer_api_types::{
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::{ObjectView, ServiceView};
 use peer_model::ids::ObjectId;
-use peer_model::object::{Object, ObjectKind, parse_object_meta, template_driver};
+use peer_model::object::{Object, ObjectKind, parse_object_meta, secret_driver, template_driver};
 use peer_model::spec::template;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,15 +78,20 @@ async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult 
     // Swarm accepts any template.
     let warning =
         template_problem(&spec, &data).map(|(field, reason)| Warning::for_field(WarningCode::General, field, &reason));
+    let driver_warning = secret_driver(&spec).map(|driver| {
+        let reason =
+            format!("peer runs no secret drivers, so {driver} is not called: tasks that use this secret are rejected");
+        Warning::for_field(WarningCode::NoEffect, "Driver", &reason)
+    });
     let data = prepare_content(api, kind, &spec, data).await?;
     let mut receipt = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
-    receipt.warnings.extend(warning);
+    receipt.warnings.extend(warning.into_iter().chain(driver_warning));
     response::created(receipt)
 }
 
 /// Validates the content and returns it in its stored form. A secret's content is encrypted.
 async fn prepare_content(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>) -> Result<Vec<u8>, ApiError> {
-    if data.is_empty() || data.len() > kind.max_bytes() {
+    if (data.is_empty() && secret_driver(spec).is_none()) || data.len() > kind.max_bytes() {
         let (kind_name, max_bytes) = (kind.as_str(), kind.max_bytes());
         return Err(ApiError::invalid(format!("{kind_name} data must be larger than 0 and at most {max_bytes} bytes")));
     }
@@ -168,6 +173,8 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
         request_spec.get("Labels").and_then(|text| serde_json::from_str(text).ok());
     let mut labels = request_labels.unwrap_or_else(|| view.object.labels.clone());
     labels.insert(VERSION_OF_LABEL.to_owned(), base_name);
+    // The new version has its own content.
+    spec.take("Driver");
     spec.set("Name", &name);
     spec.set("Labels", &labels);
     // Keep the previous value if the request omits the field. An explicit `null` clears it.
@@ -262,8 +269,10 @@ fn parse_body(kind: ObjectKind, call: &ParsedRequest) -> Result<(String, Option<
     if let Some(templating) = &mut spec.templating {
         templating.drop_unknown_keys().map_err(request::wrong_type)?;
     }
-    if spec.driver.take().is_some_and(|driver| driver.name.is_some_and(|name| !name.is_empty())) {
-        return Err(ApiError::unsupported_field("Driver", format!("drivers of {}s are not supported", kind.as_str())));
+    // Swarm's configs have no such field.
+    spec.driver.take_if(|driver| kind != ObjectKind::Secret || driver.name.as_ref().is_none_or(String::is_empty));
+    if let Some(driver) = &mut spec.driver {
+        driver.drop_unknown_keys().map_err(request::wrong_type)?;
     }
     // Go's decoder skips line breaks, which the `base64` command inserts.
     let data = spec.data.take().map(|text| STANDARD.decode(text.replace(['\r', '\n'], ""))).transpose();

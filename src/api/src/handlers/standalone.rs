@@ -21,7 +21,7 @@ use peer_core::view::ObjectView;
 use peer_engine::Bridges;
 use peer_engine::docker::networks::NetworkGuard;
 use peer_engine::docker::{NetworkRequest, dns};
-use peer_model::network::{INGRESS_NETWORK, OverlayAttachment};
+use peer_model::network::{INGRESS_NETWORK, OverlayAttachment, is_node_local};
 use peer_model::object::{ObjectKind, ResolvedNetwork};
 use peer_model::spec::DnsConfig;
 use peer_network::table::Target;
@@ -245,7 +245,7 @@ async fn prepare_networks(
     let mut requests = Vec::new();
     if bridges.has_router() {
         requests.extend(resolved.iter().map(|network| bridges.request(network.id)));
-        for network in &mut resolved {
+        for network in resolved.iter_mut().filter(|network| !network.spec_json.as_deref().is_some_and(is_node_local)) {
             network.overlay =
                 Some(await_attachment(api, network, endpoints.get(&network.name).copied().flatten()).await?);
         }

@@ -7,32 +7,39 @@ use peer_api_types::{
 };
 use peer_core::view::NetworkView;
 use peer_model::ids::ObjectId;
-use peer_model::network::Addresses;
+use peer_model::network::{Addresses, OVERLAY, is_node_local};
+use peer_model::object::NetworkRef;
 use std::collections::BTreeMap;
-
-/// The driver of cluster networks.
-pub const OVERLAY: &str = "overlay";
 
 /// Renders Docker's `NetworkResource`.
 pub fn network(view: &NetworkView) -> Network {
     let spec = spec(view);
+    // Swarm omits the settings that a node-local network does not use.
+    let (ipam, options) = if is_node_local(&view.object.spec_json) {
+        (Ipam { driver: Some(String::new()), ..Ipam::docker_default() }, None)
+    } else {
+        let ipam = Ipam {
+            driver: Some(ipam_driver(&spec).to_owned()),
+            config: Some(allocated_subnets(view, &spec)),
+            options: spec.ipam.and_then(|ipam| ipam.options).and_then(omit_empty),
+            ..Ipam::docker_default()
+        };
+        (ipam, Some(spec.options.unwrap_or_default()))
+    };
     Network {
         name: view.object.name.clone(),
         id: view.object.public_id().to_string(),
         created: view.object.created.rfc3339(),
         scope: Scope::Swarm,
-        driver: OVERLAY.to_owned(),
+        driver: driver(view),
         enable_ipv4: spec.enable_ipv4.unwrap_or(true),
         enable_ipv6: spec.enable_ipv6.unwrap_or(false),
-        ipam: Ipam {
-            config: Some(allocated_subnets(view, &spec)),
-            options: spec.ipam.and_then(|ipam| ipam.options).and_then(omit_empty),
-            ..Ipam::docker_default()
-        },
+        ipam,
         internal: spec.internal.unwrap_or(false),
         attachable: spec.attachable.unwrap_or(false),
         ingress: view.is_ingress,
-        options: spec.options.unwrap_or_default(),
+        config_from: spec.config_from.unwrap_or_default(),
+        options,
         labels: spec.labels.unwrap_or_default(),
         peer_subnet_error: view.subnet_error.clone(),
         ..Network::default()
@@ -49,12 +56,23 @@ pub fn predefined_network(name: &str) -> Network {
         driver: name.to_owned(),
         enable_ipv4: true,
         ipam: Ipam::docker_default(),
+        options: Some(BTreeMap::new()),
         ..Network::default()
     }
 }
 
 fn spec(view: &NetworkView) -> NetworkCreateRequest {
     serde_json::from_str(&view.object.spec_json).unwrap_or_default()
+}
+
+/// Returns the name of a network's driver.
+pub fn driver(view: &NetworkView) -> String {
+    spec(view).driver.unwrap_or_else(|| OVERLAY.to_owned())
+}
+
+/// Returns the name of the IPAM driver that a request selects.
+pub fn ipam_driver(spec: &NetworkCreateRequest) -> &str {
+    spec.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref()).filter(|name| !name.is_empty()).unwrap_or("default")
 }
 
 /// Returns the subnets that a request names. Some clients send an entry without a subnet.
@@ -68,7 +86,8 @@ fn allocated_subnets(view: &NetworkView, spec: &NetworkCreateRequest) -> Vec<Ipa
     let (ipv6, mut ipv4): (Vec<_>, Vec<_>) = requested_subnets(spec).into_iter().partition(IpamConfig::is_ipv6);
     if let Some(allocated) = &view.subnet {
         let (subnet, gateway) = (Some(allocated.prefix.to_string()), Some(allocated.gateway.to_string()));
-        ipv4 = vec![IpamConfig { subnet, gateway, ..ipv4.pop().unwrap_or_default() }];
+        let requested = if ipv4.is_empty() { IpamConfig::default() } else { ipv4.remove(0) };
+        ipv4.insert(0, IpamConfig { subnet, gateway, ..requested });
     }
     [ipv4, ipv6].concat()
 }
@@ -77,13 +96,18 @@ fn allocated_subnets(view: &NetworkView, spec: &NetworkCreateRequest) -> Vec<Ipa
 fn swarm_network(view: &NetworkView) -> SwarmNetwork {
     let spec = spec(view);
     let ipam_options = |configs: Vec<IpamConfig>| IpamOptions {
-        driver: NetworkDriver { name: "default".to_owned(), ..NetworkDriver::default() },
+        driver: NetworkDriver { name: ipam_driver(&spec).to_owned(), ..NetworkDriver::default() },
         configs: configs
             .into_iter()
             .map(|config| SwarmIpamConfig { subnet: config.subnet, range: config.ip_range, gateway: config.gateway })
             .collect(),
     };
-    let driver = NetworkDriver { name: OVERLAY.to_owned(), options: spec.options.clone().unwrap_or_default() };
+    let driver = NetworkDriver { name: driver(view), options: spec.options.clone().unwrap_or_default() };
+    let (driver_state, allocated) = if is_node_local(&view.object.spec_json) {
+        (NetworkDriver { name: driver.name.clone(), ..NetworkDriver::default() }, IpamOptions::default())
+    } else {
+        (driver.clone(), ipam_options(allocated_subnets(view, &spec)))
+    };
     SwarmNetwork {
         id: view.object.public_id().to_string(),
         version: version(view.index),
@@ -92,15 +116,16 @@ fn swarm_network(view: &NetworkView) -> SwarmNetwork {
         spec: SwarmNetworkSpec {
             name: view.object.name.clone(),
             labels: view.object.labels.clone(),
-            driver_configuration: driver.clone(),
+            driver_configuration: driver,
             internal: spec.internal.unwrap_or(false),
             attachable: spec.attachable.unwrap_or(false),
             ingress: view.is_ingress,
+            config_from: spec.config_from.clone().filter(|from| !from.network.is_empty()),
             ipam_options: ipam_options(requested_subnets(&spec)),
             scope: Scope::Swarm,
         },
-        driver_state: driver,
-        ipam_options: ipam_options(allocated_subnets(view, &spec)),
+        driver_state,
+        ipam_options: allocated,
     }
 }
 
@@ -108,6 +133,8 @@ fn swarm_network(view: &NetworkView) -> SwarmNetwork {
 #[derive(Default)]
 pub struct NetworkIndex<'a> {
     views: BTreeMap<ObjectId, &'a NetworkView>,
+    /// The node-local networks, by the name and by the id with which a spec can refer to them.
+    node_local: BTreeMap<String, &'a NetworkView>,
     /// Cache of the networks that tasks embed.
     rendered: BTreeMap<ObjectId, SwarmNetwork>,
 }
@@ -115,35 +142,44 @@ pub struct NetworkIndex<'a> {
 impl<'a> NetworkIndex<'a> {
     /// Indexes `networks`.
     pub fn new(networks: &'a [NetworkView]) -> Self {
-        Self { views: networks.iter().map(|view| (view.object.id, view)).collect(), rendered: BTreeMap::new() }
+        let node_local = networks.iter().filter(|view| is_node_local(&view.object.spec_json));
+        let keys =
+            |view: &'a NetworkView| [(view.object.name.clone(), view), (view.object.public_id().to_string(), view)];
+        Self {
+            views: networks.iter().map(|view| (view.object.id, view)).collect(),
+            node_local: node_local.flat_map(keys).collect(),
+            rendered: BTreeMap::new(),
+        }
     }
 
     /// Renders a service's `Endpoint.VirtualIPs`.
-    pub fn virtual_ips(&self, addresses: &Addresses) -> Vec<VirtualIp> {
+    pub fn virtual_ips(&self, addresses: &Addresses, references: &[NetworkRef]) -> Vec<VirtualIp> {
         let render =
             |(view, addr): (&NetworkView, String)| VirtualIp { network_id: view.object.public_id().to_string(), addr };
-        self.resolve(addresses).into_iter().map(render).collect()
+        self.resolve(addresses, references).into_iter().map(render).collect()
     }
 
     /// Renders a task's `NetworksAttachments`.
-    pub fn attachments(&mut self, addresses: &Addresses) -> Vec<NetworkAttachment> {
+    pub fn attachments(&mut self, addresses: &Addresses, references: &[NetworkRef]) -> Vec<NetworkAttachment> {
         let mut attachments = Vec::new();
-        for (view, address) in self.resolve(addresses) {
+        for (view, address) in self.resolve(addresses, references) {
             let network = self.rendered.entry(view.object.id).or_insert_with(|| swarm_network(view)).clone();
-            attachments.push(NetworkAttachment { network, addresses: vec![address] });
+            attachments.push(NetworkAttachment { network, addresses: Vec::from_iter(omit_empty(address)) });
         }
         attachments
     }
 
     /// Returns each address in CIDR notation with its network. As in Swarm, the ingress network
-    /// comes first. Addresses on removed networks are omitted.
-    fn resolve(&self, addresses: &Addresses) -> Vec<(&'a NetworkView, String)> {
+    /// comes first. Addresses on removed networks are omitted. The node-local networks among
+    /// `references` have an empty address.
+    fn resolve(&self, addresses: &Addresses, references: &[NetworkRef]) -> Vec<(&'a NetworkView, String)> {
         let resolved = addresses.iter().filter_map(|(id, address)| {
             let view = *self.views.get(id)?;
             let prefix = view.subnet.as_ref().map(|subnet| subnet.prefix).filter(|prefix| prefix.contains(address))?;
             Some((view, format!("{address}/{}", prefix.prefix_len())))
         });
-        let mut resolved: Vec<_> = resolved.collect();
+        let node_local = references.iter().filter_map(|reference| self.node_local.get(&reference.target));
+        let mut resolved: Vec<_> = resolved.chain(node_local.map(|view| (*view, String::new()))).collect();
         resolved.sort_by_key(|(view, _)| (!view.is_ingress, &view.object.name));
         resolved
     }
@@ -187,11 +223,11 @@ mod tests {
         let addresses = addresses.map(|(network, address)| (network, address.into())).into();
         let mut index = NetworkIndex::new(&networks);
         assert_eq!(
-            json!(index.virtual_ips(&addresses)),
+            json!(index.virtual_ips(&addresses, &[])),
             json!([{ "NetworkID": ingress.public(views::NOW).to_string(), "Addr": "10.200.0.9/24" },
                 { "NetworkID": front.public(views::NOW).to_string(), "Addr": "10.200.1.7/24" }])
         );
-        let attachments = json!(index.attachments(&addresses));
+        let attachments = json!(index.attachments(&addresses, &[]));
         assert_eq!(attachments[0]["Network"]["Spec"]["Ingress"], true);
         let (time, default) = (views::NOW.rfc3339(), json!({ "Name": "default" }));
         let network = json!({

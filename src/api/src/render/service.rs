@@ -48,13 +48,15 @@ fn endpoint(view: &ServiceView, spec: &RawObject, networks: &NetworkIndex<'_>) -
     let has_network =
         [spec.object("TaskTemplate").as_ref(), Some(spec)].into_iter().flatten().any(|o| o.get("Networks").is_some());
     let mut requested = spec.object("EndpointSpec").unwrap_or_default();
-    if requested.get("Ports").is_none() && !(has_network && view.spec.endpoint_mode == EndpointMode::Vip) {
+    let is_vip = view.spec.endpoint_mode == EndpointMode::Vip;
+    if requested.get("Ports").is_none() && !(has_network && is_vip) {
         requested = RawObject::default();
     }
     Endpoint {
         spec: requested,
         ports: view.service.ports.iter().map(port_config).collect(),
-        virtual_ips: networks.virtual_ips(&view.virtual_ips),
+        virtual_ips: networks
+            .virtual_ips(&view.virtual_ips, if is_vip { &view.spec.task.container.networks } else { &[] }),
         ..Endpoint::default()
     }
 }

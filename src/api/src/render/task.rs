@@ -120,7 +120,8 @@ pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache, networks: &mut Net
         desired_state: row.desired().clone(),
         // The addresses belong to the current attempt. Clients must not find one address twice.
         networks_attachments: match row.attempt {
-            Attempt::Current => networks.attachments(&task.addresses),
+            Attempt::Current => networks
+                .attachments(&task.addresses, row.view.spec.as_ref().map_or(&[], |spec| &spec.task.container.networks)),
             Attempt::Past(_) => Vec::new(),
         },
         job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
@@ -167,7 +168,7 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
     let container = container_status(status.container_id.as_deref(), status.pid, status.exit_code);
     TaskStatus {
         message: message.to_owned(),
-        port_status: PortStatus { ports: host_ports(view, status.phase) },
+        port_status: PortStatus { ports: host_ports(view, status) },
         closed_ports: status.closed_ports.iter().copied().filter(|_| status.phase == TaskPhase::Running).collect(),
         ..plain_status(status.since, status.phase, error, container)
     }
@@ -204,9 +205,12 @@ fn container_status(id: Option<&str>, pid: Option<i64>, exit_code: Option<i64>) 
     }
 }
 
-fn host_ports(view: &TaskView, phase: TaskPhase) -> Vec<PortConfig> {
-    let spec = view.spec.as_ref().filter(|_| phase == TaskPhase::Running);
-    spec.map(|spec| spec.host_ports().map(port_config).collect()).unwrap_or_default()
+fn host_ports(view: &TaskView, status: &peer_model::task::TaskStatus) -> Vec<PortConfig> {
+    let Some(spec) = view.spec.as_ref().filter(|_| status.phase == TaskPhase::Running) else { return Vec::new() };
+    let mut chosen = status.chosen_ports.iter().copied();
+    let complete =
+        |port: PortConfig| PortConfig { published_port: port.published_port.or_else(|| chosen.next()), ..port };
+    spec.host_ports().map(port_config).map(complete).collect()
 }
 
 /// Returns Swarm's default status message for a phase.

@@ -187,7 +187,8 @@ async fn secret_and_config_commands_work() {
     server.write_file("big", &"x".repeat(500 * 1024 + 1));
     assert!(server.run_failing("secret create big big").await.contains("at most 512000 bytes"));
     server.run("config create big big").await;
-    assert!(server.run_failing("secret create --driver vault other").await.contains("not supported"));
+    server.run("secret create --driver vault other").await;
+    assert_eq!(server.run("secret inspect --format {{.Spec.Driver.Name}} other").await.trim(), "vault");
     server.stop().await;
 }
 

@@ -161,7 +161,7 @@ async fn standalone_container_requires_attachable_network() {
         assert!(refused.message().starts_with("network back not manually attachable"), "{}", refused.message());
     }
     for (body, expected) in [
-        (r#"{"Name":"a","Driver":"overlay","IPAM":{"Driver":"foo"}}"#, "IPAM.Driver"),
+        (r#"{"Name":"a","Scope":"swarm"}"#, "Driver: expected a name"),
         (
             r#"{"Name":"a","Driver":"overlay","Options":{"encrypted":"","mtu":1400}}"#,
             "Options: the value has the wrong JSON type",
@@ -171,6 +171,14 @@ async fn standalone_container_requires_attachable_network() {
     }
     let created = post("/v1.41/networks/create", r#"{"Name":"b","Driver":"overlay","Options":{"encrypted":""}}"#).await;
     assert_eq!(created.json()["Warning"], "");
+    let body = r#"{"Name":"d","Driver":"overlay","IPAM":{"Driver":"foo","Config":[{"Subnet":"10.8.0.0/24"},{"Subnet":"10.9.0.0/24"}]}}"#;
+    let warning = post("/v1.41/networks/create", body).await.json()["Warning"].to_string();
+    assert!(
+        warning.contains("IPAM driver foo has no effect") && warning.contains("uses only 10.8.0.0/24"),
+        "{warning}"
+    );
+    let ipam = &server.get("/v1.41/networks/d").await.json()["IPAM"];
+    assert_eq!((&ipam["Driver"], &ipam["Config"][1]), (&json!("foo"), &json!({ "Subnet": "10.9.0.0/24" })));
     post("/peer/network/settings", r#"{"Encrypted":false}"#).await;
     let body = r#"{"Name":"c","Driver":"overlay","EnableIPv6":true,"Options":{"encrypted":""}}"#;
     let warning = post("/v1.41/networks/create", body).await.json()["Warning"].to_string();

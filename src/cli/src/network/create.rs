@@ -5,7 +5,7 @@ use crate::console::Console;
 use crate::error::CliError;
 use crate::service::parse_pair;
 use clap::Args;
-use peer_api_types::{Ipam, IpamConfig, NetworkCreateRequest, NetworkCreateResponse, Scope};
+use peer_api_types::{Ipam, IpamConfig, NetworkConfigReference, NetworkCreateRequest, NetworkCreateResponse, Scope};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,9 +21,12 @@ pub struct CreateArgs {
     /// Name of the network
     #[arg(value_name = "NETWORK")]
     name: String,
-    /// Network driver; cluster networks use overlay
+    /// Network driver; only overlay connects containers on different nodes
     #[arg(short, long, value_name = "DRIVER", default_value = "overlay")]
     driver: String,
+    /// Copy the settings from this configuration network on each node (not for overlay)
+    #[arg(long, value_name = "NETWORK")]
+    config_from: Option<String>,
     /// Allow standalone containers to attach
     #[arg(long)]
     attachable: bool,
@@ -59,6 +62,7 @@ impl CreateArgs {
             name: Some(self.name.clone()),
             driver: Some(self.driver.clone()),
             scope: Some(Scope::Swarm),
+            config_from: self.config_from.clone().map(|network| NetworkConfigReference { network }),
             enable_ipv6: self.ipv6.then_some(true),
             ipam: Some(Ipam { config: Some(self.subnets()?), ..Ipam::default() }),
             internal: Some(self.internal),

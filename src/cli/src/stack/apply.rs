@@ -14,9 +14,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_api_types::{
     CreateResponse, ErrorCode, Ipam, Network, NetworkCreateRequest, NetworkCreateResponse, Object, ObjectSpec,
-    RenewResponse, Service, ServiceSpec, UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
+    RenewResponse, Scope, Service, ServiceSpec, UpdateResponse, UpdateState, VERSION_OF_LABEL, percent_encode,
 };
 use peer_compose::{DEPLOY_STAMP_LABEL, FileKind, FileObject, IMAGE_LABEL, Stack, is_predefined_network};
+use peer_model::network::OVERLAY;
 use std::collections::BTreeMap;
 
 /// Maps the name of each secret and config to its current version.
@@ -74,7 +75,12 @@ pub async fn ensure_resources(
             .hint(format!("create it with: peer network create {}", network.name)));
         };
         console.line(&format!("Creating network {}", network.name))?;
-        let response = client.post::<NetworkCreateResponse>("/networks/create", create).await;
+        let mut create = create.clone();
+        if create.driver.as_deref() != Some(OVERLAY) {
+            // Otherwise the network would belong to one engine, and no service could use it.
+            create.scope = Some(Scope::Swarm);
+        }
+        let response = client.post::<NetworkCreateResponse>("/networks/create", &create).await;
         let response = response.map_err(|error| resource_error(error, &format!("networks.{}", network.short_name)))?;
         error_paths::print_network_warnings(&response, console);
     }
@@ -120,9 +126,14 @@ fn changed_settings(existing: &Network, wanted: &NetworkCreateRequest) -> Vec<&'
     let subnets = |ipam: &Ipam| ipam.config.iter().flatten().filter_map(|config| config.subnet.clone()).collect();
     let existing_subnets: Vec<String> = subnets(&existing.ipam);
     let differences = [
+        ("driver", wanted.driver.as_ref().is_some_and(|driver| *driver != existing.driver)),
         ("internal", existing.internal != wanted.internal.unwrap_or(false)),
         ("attachable", existing.attachable != wanted.attachable.unwrap_or(false)),
-        ("ipam", wanted.ipam.iter().flat_map(subnets).any(|subnet| !existing_subnets.contains(&subnet))),
+        (
+            "ipam",
+            existing.driver == OVERLAY
+                && wanted.ipam.iter().flat_map(subnets).any(|subnet| !existing_subnets.contains(&subnet)),
+        ),
     ];
     differences.into_iter().filter_map(|(key, differs)| differs.then_some(key)).collect()
 }
@@ -281,11 +292,12 @@ mod tests {
     #[test]
     fn network_differs_only_in_settings_that_the_file_changes() {
         let subnet = |subnet: &str| json!({ "Config": [{ "Subnet": subnet }] });
-        let existing = Network { attachable: true, ipam: from_json(subnet("10.9.0.0/24")), ..Network::default() };
+        let existing: Network =
+            from_json(json!({ "Driver": "overlay", "Attachable": true, "IPAM": subnet("10.9.0.0/24") }));
         let changed = |wanted| changed_settings(&existing, &from_json(wanted));
         assert!(changed(json!({ "Attachable": true })).is_empty());
         assert!(changed(json!({ "Attachable": true, "IPAM": subnet("10.9.0.0/24") })).is_empty());
-        let all = changed(json!({ "Internal": true, "IPAM": subnet("10.8.0.0/24") }));
-        assert_eq!(all, ["internal", "attachable", "ipam"]);
+        let all = changed(json!({ "Driver": "bridge", "Internal": true, "IPAM": subnet("10.8.0.0/24") }));
+        assert_eq!(all, ["driver", "internal", "attachable", "ipam"]);
     }
 }

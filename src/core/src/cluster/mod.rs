@@ -19,7 +19,7 @@ use peer_lease::Lease;
 use peer_membership::HeartbeatPeers;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::network::NetworkSpec;
+use peer_model::network::{NetworkSpec, is_node_local};
 use peer_model::node::Liveness;
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Record, Term, Value};
@@ -115,7 +115,7 @@ impl ClusterState {
                 .custom_ingress()
                 .and_then(|ingress| NetworkSpec::parse(&ingress.spec_json).ok()?.subnet),
             settings: self.store.network_settings(),
-            networks: self.store.objects(ObjectKind::Network).collect(),
+            networks: self.store.objects(ObjectKind::Network).filter(|o| !is_node_local(&o.spec_json)).collect(),
             subnets: self.store.subnets().map(|subnet| (subnet.network, subnet)).collect(),
             nodes: self.store.nodes().into_iter().filter_map(node_input).collect(),
             blocks,

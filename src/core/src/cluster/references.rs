@@ -2,8 +2,10 @@
 
 use super::StoreExt;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
-use peer_model::network::{Ipv4Net, OverlayAttachment};
-use peer_model::object::{FileContent, FileRef, NetworkRef, Object, ObjectKind, ResolvedFile, ResolvedNetwork};
+use peer_model::network::{Ipv4Net, OverlayAttachment, is_node_local};
+use peer_model::object::{
+    FileContent, FileRef, NetworkRef, Object, ObjectKind, ResolvedFile, ResolvedNetwork, secret_driver,
+};
 use peer_model::record::{Key, Value};
 use peer_model::spec::ServiceSpec;
 use peer_model::task::Task;
@@ -35,7 +37,11 @@ impl<'a> Resolver<'a> {
         let files: Option<Vec<_>> = container.files.iter().map(|file| self.resolve_file(file)).collect();
         let networks: Option<Vec<_>> =
             container.networks.iter().map(|network| self.resolve_network(network, task, service)).collect();
-        Some((files?, networks?))
+        let mut networks = networks?;
+        if networks.iter().any(|network| network.overlay.is_some()) {
+            networks.iter_mut().for_each(|network| network.aliases.clear());
+        }
+        Some((files?, networks))
     }
 
     /// Returns true if the spec refers to the object.
@@ -58,10 +64,16 @@ impl<'a> Resolver<'a> {
         matches!(object, Some(Value::Object(object)) if object.is_template())
     }
 
-    /// Returns the ids of a spec's networks, in the spec's order and without duplicates.
-    pub fn network_ids(&self, spec: &ServiceSpec) -> Vec<ObjectId> {
+    /// Returns the network that a reference names, if it is a node-local network.
+    pub fn node_local_network(&self, reference: &NetworkRef) -> Option<&Object> {
+        self.network(reference).filter(|network| is_node_local(&network.spec_json))
+    }
+
+    /// Returns the ids of a spec's overlay networks, in the spec's order and without duplicates.
+    pub fn overlay_ids(&self, spec: &ServiceSpec) -> Vec<ObjectId> {
         let mut ids = Vec::new();
-        for id in spec.task.container.networks.iter().map(|reference| self.network_id(reference)) {
+        let overlays = spec.task.container.networks.iter().filter(|n| self.node_local_network(n).is_none());
+        for id in overlays.map(|reference| self.network_id(reference)) {
             if !ids.contains(&id) {
                 ids.push(id);
             }
@@ -102,9 +114,8 @@ impl<'a> Resolver<'a> {
     fn resolve_file(&self, file: &FileRef) -> Option<ResolvedFile> {
         let record = self.store.record(&Key::Object(file.kind, file.id.object()))?;
         let content = match &record.value {
-            Some(Value::Object(object)) if file.kind == ObjectKind::Secret => {
-                FileContent::Encrypted(object.data.clone())
-            }
+            Some(Value::Object(object)) if file.kind == ObjectKind::Secret => secret_driver(&object.spec_json)
+                .map_or_else(|| FileContent::Encrypted(object.data.clone()), FileContent::FromDriver),
             Some(Value::Object(object)) => FileContent::Plain(object.data.clone()),
             _ => FileContent::Removed,
         };

@@ -61,7 +61,7 @@ fn planned_task<'a>(task: Cow<'a, Task>, cluster: &ClusterState) -> PlannedTask<
 
 fn networks_of(revision: RevisionId, cluster: &ClusterState) -> Vec<ObjectId> {
     let spec = cluster.specs.get(revision);
-    spec.map(|spec| Resolver::new(cluster.id, &cluster.store).network_ids(spec)).unwrap_or_default()
+    spec.map(|spec| Resolver::new(cluster.id, &cluster.store).overlay_ids(spec)).unwrap_or_default()
 }
 
 fn needs_of(service: &Service, cluster: &ClusterState) -> Option<ServiceNeeds> {

@@ -4,7 +4,7 @@ use super::write::ValidatedWrite;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, Warning, WarningCode};
 use peer_model::ids::ObjectId;
-use peer_model::network::{NetworkSettings, NetworkSpec, NetworkSupport};
+use peer_model::network::{NetworkSettings, NetworkSpec, NetworkSupport, is_node_local};
 use peer_model::object::{Object, ObjectKind, parse_object_meta};
 use peer_model::record::{Key, Value};
 use peer_model::spec::PublishMode;
@@ -14,6 +14,9 @@ use peer_network::allocator::{SubnetError, SubnetPlan};
 /// Checks that the leader can give a new network its subnet. Returns a warning if some nodes will
 /// not be connected to the network.
 pub fn check(network: &Object, cluster: &ClusterState) -> Result<Vec<Warning>, RequestError> {
+    if is_node_local(&network.spec_json) {
+        return Ok(Vec::new());
+    }
     let spec = NetworkSpec::parse(&network.spec_json).map_err(SubnetError::from)?;
     SubnetPlan::new(&cluster.allocator_input()).choose(network.id, &spec)?;
     Ok(local_networks_warning(cluster).into_iter().collect())

@@ -6,7 +6,7 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::outbox::Outbox;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::network::{Subnet, overlaps};
+use peer_model::network::{NetworkSpec, Subnet, overlaps};
 use peer_model::record::{Key, RevisionId};
 use peer_model::spec::ServiceSpec;
 use peer_model::spec::template::{self, TemplateContext};
@@ -279,9 +279,13 @@ impl NetworkRoutes {
         let short_id = || Some(status?.container_id.as_deref()?.get(..SHORT_ID_LEN)?.to_owned());
         input.hostname = spec.and_then(|spec| hostname(task, node, spec, &cluster.store)).or_else(short_id);
         if let Some(spec) = spec.filter(|_| node == self.me) {
-            let networks = Resolver::new(cluster.id, &cluster.store).network_ids(spec);
+            let resolver = Resolver::new(cluster.id, &cluster.store);
+            let networks = resolver.overlay_ids(spec);
             let is_external = |id: &ObjectId| self.table().networks.get(id).is_some_and(|subnet| !subnet.internal);
-            let forwards = spec.task.container.dns.servers.is_empty() && networks.iter().any(is_external);
+            let mut node_local = spec.task.container.networks.iter().filter_map(|n| resolver.node_local_network(n));
+            let reaches_outside = networks.iter().any(is_external)
+                || node_local.any(|network| !NetworkSpec::parse(&network.spec_json).is_ok_and(|spec| spec.internal));
+            let forwards = spec.task.container.dns.servers.is_empty() && reaches_outside;
             input.dns = DnsClient { networks, forwards };
         }
         Some(input)

@@ -153,6 +153,7 @@ impl SingleNode {
             pid: None,
             address: None,
             named_resources: String::new(),
+            bound_ports: Vec::new(),
         };
         self.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
         self.handle(Event::Engine(EngineEvent::Observed(vec![container])));

@@ -24,6 +24,7 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
                     pid: None,
                     address: None,
                     named_resources: String::new(),
+                    bound_ports: Vec::new(),
                 }),
                 EngineOp::Start { .. } => {
                     containers[0].state = ContainerState::Running { health: Health::None };

@@ -158,6 +158,7 @@ impl ContainerStore {
                 pid: None,
                 address: None,
                 named_resources: plan.labels.get(RESOURCE_NAMES_LABEL).cloned().unwrap_or_default(),
+                bound_ports: Vec::new(),
             };
             let log = Arc::new(ContainerLog::new(plan.task));
             let container =

@@ -2,13 +2,13 @@
 
 use super::networks::MTU;
 use super::refused;
-use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
+use bollard::models::{ConfigReference, Ipam, IpamConfig, Network, NetworkCreateRequest};
 use peer_model::engine::{LABEL_CLUSTER, LABEL_NETWORK, OpError};
 use peer_model::ids::ClusterId;
 use peer_model::network::{Ipv4Net, NETWORK_MTU, Subnet, bridge_name};
 use peer_model::object::ResolvedNetwork;
 use serde::Deserialize;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// Label that records a bridge's settings. The id in a bridge's labels is derived from the
 /// network's name, so it cannot identify a recreated network.
@@ -19,10 +19,14 @@ pub const LABEL_BLOCK: &str = "peer.network.block";
 
 const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
 
-/// The fields of an overlay network's spec that also apply to a bridge.
+/// The fields of a cluster network's spec that apply on a node.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct BridgeSpec {
+    #[serde(default)]
+    driver: Option<String>,
+    #[serde(default)]
+    config_from: Option<ConfigReference>,
     #[serde(default)]
     internal: Option<bool>,
     #[serde(default, rename = "EnableIPv6")]
@@ -35,11 +39,76 @@ struct BridgeSpec {
     options: Option<HashMap<String, String>>,
 }
 
-/// Builds the request that creates the bridge for `network`.
+fn parse(network: &ResolvedNetwork, spec: &str) -> Result<BridgeSpec, OpError> {
+    serde_json::from_str(spec)
+        .map_err(|error| refused(format!("network {}: cannot parse its spec: {error}", network.name)))
+}
+
+/// Returns the name of the configuration network that a spec refers to.
+pub fn config_from(network: &ResolvedNetwork, spec: &str) -> Result<Option<String>, OpError> {
+    Ok(parse(network, spec)?.config_from.and_then(|from| from.network).filter(|name| !name.is_empty()))
+}
+
+/// Builds the request that creates a node-local network. As in Swarm, its subnets and options come
+/// only from `config`, the node's configuration network.
+///
+/// The request copies `config` and does not refer to it, because the engine would then refuse the
+/// labels that identify the network.
+pub fn node_local_request(
+    cluster: ClusterId,
+    network: &ResolvedNetwork,
+    spec: &str,
+    config: Network,
+) -> Result<NetworkCreateRequest, OpError> {
+    let spec = parse(network, spec)?;
+    let enable_ipv6 = config.enable_ipv6.or(spec.enable_ipv6);
+    let settings = serde_json::json!({
+        "driver": spec.driver,
+        "internal": spec.internal.unwrap_or_default(),
+        "ipv6": enable_ipv6.unwrap_or_default(),
+        "ipam": config.ipam,
+        "options": config.options,
+    });
+    Ok(NetworkCreateRequest {
+        name: network.name.clone(),
+        driver: spec.driver,
+        internal: spec.internal,
+        attachable: Some(false),
+        enable_ipv4: config.enable_ipv4,
+        enable_ipv6,
+        ipam: config.ipam,
+        options: config.options,
+        labels: Some(labels(config.labels.or(spec.labels), cluster, network, &settings)),
+        ..Default::default()
+    })
+}
+
+/// Adds the labels that identify a cluster network to the operator's labels.
+fn labels(
+    own: Option<HashMap<String, String>>,
+    cluster: ClusterId,
+    network: &ResolvedNetwork,
+    settings: &serde_json::Value,
+) -> HashMap<String, String> {
+    let mut labels = own.unwrap_or_default();
+    labels.insert(LABEL_CLUSTER.to_owned(), cluster.to_string());
+    labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
+    labels.insert(LABEL_SETTINGS.to_owned(), settings.to_string());
+    labels.remove(LABEL_BLOCK);
+    labels
+}
+
+/// Builds the request that creates the bridge for the overlay `network`.
 pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Result<NetworkCreateRequest, OpError> {
-    let spec: BridgeSpec = serde_json::from_str(spec)
-        .map_err(|error| refused(format!("network {}: cannot parse its spec: {error}", network.name)))?;
+    let spec = parse(network, spec)?;
     let mut ipam = spec.ipam.unwrap_or_default();
+    if let Some(configs) = &mut ipam.config {
+        // A bridge has at most one subnet of each IP version.
+        let mut versions = HashSet::new();
+        configs.retain(|config| {
+            config.subnet.as_ref().is_none_or(|subnet| subnet.is_empty() || versions.insert(subnet.contains(':')))
+        });
+    }
     let mut options: HashMap<String, String> =
         spec.options.into_iter().flatten().filter(|(key, _)| key == MTU).collect();
     if let Some(overlay) = &network.overlay {
@@ -59,11 +128,7 @@ pub fn request(cluster: ClusterId, network: &ResolvedNetwork, spec: &str) -> Res
         "subnets": ipam.config.as_deref().unwrap_or_default(),
         "options": options,
     });
-    let mut labels = spec.labels.unwrap_or_default();
-    labels.insert(LABEL_CLUSTER.to_owned(), cluster.to_string());
-    labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
-    labels.insert(LABEL_SETTINGS.to_owned(), settings.to_string());
-    labels.remove(LABEL_BLOCK);
+    let mut labels = labels(spec.labels, cluster, network, &settings);
     // The block is not part of the settings, because tasks can use a bridge with an outdated block.
     if let Some((overlay, config)) = network.overlay.as_ref().zip(ipam.config.iter_mut().flatten().next()) {
         // With a range that holds only the gateway, the engine accepts only static addresses.
@@ -187,6 +252,24 @@ pub mod tests {
         assert_eq!(sent["Labels"]["peer.network"], ObjectId::from_u128(9).to_string());
         assert_eq!(sent["Labels"]["com.docker.stack.namespace"], "st");
         assert_eq!(sent["Options"], json!({ "com.docker.network.driver.mtu": "1400" }));
+    }
+
+    #[test]
+    fn bridge_gets_first_subnet_and_default_ipam_driver() {
+        let sent = sent(r#"{"IPAM":{"Driver":"x","Config":[{"Subnet":"10.9.0.0/24"},{"Subnet":"10.8.0.0/24"}]}}"#);
+        assert_eq!(sent["IPAM"], json!({ "Driver": "default", "Config": [{ "Subnet": "10.9.0.0/24" }] }));
+    }
+
+    #[test]
+    fn node_local_network_copies_the_configuration_network() {
+        let network = ResolvedNetwork { overlay: None, ..overlay("lan", 9, false) };
+        let spec = r#"{"Driver":"macvlan","Internal":true,"ConfigFrom":{"Network":"conf"}}"#;
+        let config = json!({ "IPAM": { "Config": [{ "Subnet": "10.9.0.0/24" }] }, "Options": { "parent": "eth0" } });
+        let inspected = serde_json::from_value(config.clone()).unwrap();
+        let sent = json!(node_local_request(ClusterId::from_u128(7), &network, spec, inspected).unwrap());
+        assert_eq!((&sent["Driver"], &sent["Internal"]), (&json!("macvlan"), &json!(true)));
+        assert_eq!((&sent["IPAM"], &sent["Options"]), (&config["IPAM"], &config["Options"]));
+        assert_eq!(sent["Labels"][LABEL_NETWORK], network.id.to_string());
     }
 
     #[test]

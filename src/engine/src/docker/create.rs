@@ -47,10 +47,11 @@ pub(super) fn body(
     })
 }
 
-/// Returns the network that a container is created with: the first one that is not internal, if
-/// there is one. Published ports, outside access and the container's reported address use it.
+/// Returns the network that a container is created with: the first overlay that is not internal,
+/// or else any overlay, or else the first network. Published ports and the container's reported
+/// address use it.
 pub(super) fn primary_network(networks: &[ResolvedNetwork]) -> Option<&ResolvedNetwork> {
-    networks.iter().min_by_key(|network| network.overlay.as_ref().is_some_and(|overlay| overlay.subnet.internal))
+    networks.iter().min_by_key(|network| network.overlay.as_ref().map_or((true, false), |o| (false, o.subnet.internal)))
 }
 
 /// Returns true if the plan has a mount, a secret or a config at `path`.

@@ -10,6 +10,7 @@
 use super::{DockerEngine, refused};
 use bollard::models::{Mount, MountType};
 use peer_model::engine::OpError;
+use peer_model::network::NetworkSpec;
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
 use std::fs::{self, Permissions};
@@ -59,7 +60,7 @@ impl DockerEngine {
 /// Returns the container's `resolv.conf`, or `None` if the engine's file works. As in the engine,
 /// search domains and options default to those in `host`, the node's own file.
 fn resolv_conf(networks: &[ResolvedNetwork], own: &DnsConfig, host: &str, version: &str) -> Option<String> {
-    let overlay = super::create::primary_network(networks)?.overlay.as_ref()?;
+    super::create::primary_network(networks)?.overlay.as_ref()?;
     let values = |key: &str, own: &[String]| -> Vec<String> {
         let lines = host.lines().map(str::split_whitespace);
         let inherited = lines.filter_map(|mut words| (words.next() == Some(key)).then_some(words)).flatten();
@@ -69,8 +70,11 @@ fn resolv_conf(networks: &[ResolvedNetwork], own: &DnsConfig, host: &str, versio
     };
     let options = values("options", &own.options);
     let has_ndots = options.iter().any(|option| option.starts_with("ndots:"));
-    // The primary network is internal only if all networks are.
-    let is_isolated = overlay.subnet.internal && isolates_internal_networks(version);
+    let is_internal = |network: &ResolvedNetwork| match &network.overlay {
+        Some(overlay) => overlay.subnet.internal,
+        None => network.spec_json.as_deref().is_some_and(|json| NetworkSpec::parse(json).is_ok_and(|s| s.internal)),
+    };
+    let is_isolated = networks.iter().all(is_internal) && isolates_internal_networks(version);
     if !has_ndots && !is_isolated {
         return None;
     }

@@ -5,6 +5,9 @@
 //!
 //! On a node with a [`Router`], a container is created only after the router has connected to all
 //! of its bridges. Without one, bridges are local to the node.
+//!
+//! A node-local network, such as one with the driver `macvlan`, has the same lifetime and labels as
+//! a bridge, but is never connected to the router.
 
 use super::attachments::{self, NetworkRequest};
 use super::bridge_spec::{self, LABEL_BLOCK, LABEL_SETTINGS};
@@ -17,7 +20,7 @@ use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuil
 use futures_util::future::{BoxFuture, try_join_all};
 use peer_model::engine::{ContainerOwner, ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError};
 use peer_model::ids::ObjectId;
-use peer_model::network::{Attachments, Ipv4Net, overlaps};
+use peer_model::network::{Attachments, Ipv4Net, is_node_local, overlaps};
 use peer_model::object::ResolvedNetwork;
 use peer_model::spec::DnsConfig;
 use std::collections::HashMap;
@@ -226,7 +229,15 @@ impl DockerEngine {
         let Some(spec) = &network.spec_json else {
             return Err(refused(format!("network {} was removed", network.name)));
         };
-        let request = bridge_spec::request(owner.cluster, network, spec)?;
+        let request = if is_node_local(spec) {
+            let config = match bridge_spec::config_from(network, spec)? {
+                Some(name) => self.config_network(&name).await?,
+                None => Network::default(),
+            };
+            bridge_spec::node_local_request(owner.cluster, network, spec, config)?
+        } else {
+            bridge_spec::request(owner.cluster, network, spec)?
+        };
         for is_last_attempt in [false, true] {
             if let Some(existing) = self.network(&network.name).await?
                 && self.keep_or_remove(&existing, network, &request).await?
@@ -245,6 +256,19 @@ impl DockerEngine {
             }
         }
         Ok(())
+    }
+
+    /// Returns the engine's configuration network with this name.
+    async fn config_network(&self, name: &str) -> Result<Network, OpError> {
+        let is_match = |found: &Network| found.config_only == Some(true) && found.name.as_deref() == Some(name);
+        // The name is not validated, so it must not become a part of a request's path.
+        let listed = self.client(CALL_TIMEOUT)?.list_networks(None::<ListNetworksOptions>).await;
+        let found = listed.map_err(|error| to_op_error(&error))?.into_iter().find(is_match);
+        found.ok_or_else(|| {
+            refused(format!(
+                "configuration network {name:?} does not exist: create it on this node with `docker network create --config-only`"
+            ))
+        })
     }
 
     /// Returns true if `existing` can serve as the bridge of `network`. Otherwise removes it.

@@ -13,14 +13,14 @@ use crate::readiness::ProbeTarget;
 use crate::truncate_message;
 use bollard::models::{
     ContainerInspectResponse, ContainerState as DockerState, ContainerStateStatusEnum as Status, ContainerSummary,
-    ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum,
+    ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum, PortBinding,
 };
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use peer_model::engine::{
-    ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE, ObservedContainer, OpError,
+    BoundPort, ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE, ObservedContainer, OpError,
 };
 use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
-use peer_model::spec::HOST_NETWORK;
+use peer_model::spec::{HOST_NETWORK, Protocol};
 use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
@@ -265,6 +265,7 @@ fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<
         address: list_status.address.filter(|_| running(&state)),
         state,
         named_resources: named_resources(labels),
+        bound_ports: Vec::new(),
     };
     Some((list_status, observed))
 }
@@ -302,7 +303,25 @@ fn from_inspection(owner: ContainerOwner, inspect: &ContainerInspectResponse) ->
         address: is_running.then(|| address_of(inspect)).flatten(),
         state,
         named_resources: named_resources(labels),
+        bound_ports: bound_ports(inspect),
     })
+}
+
+/// Returns the ports that are bound on the node's IPv4 addresses. Some engines choose another number
+/// for IPv6.
+fn bound_ports(inspect: &ContainerInspectResponse) -> Vec<BoundPort> {
+    let parse = |key: &str, binding: &PortBinding| {
+        let (target, protocol) = key.split_once('/')?;
+        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|p| p.as_str() == protocol)?;
+        Some(BoundPort { protocol, target: target.parse().ok()?, published: binding.host_port.as_ref()?.parse().ok()? })
+    };
+    let mut ports = Vec::new();
+    for (key, bindings) in inspect.network_settings.iter().flat_map(|settings| &settings.ports).flatten() {
+        let ipv4 = bindings.iter().flatten().filter(|b| !b.host_ip.as_ref().is_some_and(|ip| ip.contains(':')));
+        ports.extend(ipv4.filter_map(|binding| parse(key, binding)));
+    }
+    ports.sort();
+    ports
 }
 
 /// Maps Docker's container state. A paused container counts as running, because it keeps its
@@ -463,6 +482,7 @@ mod tests {
             pid: Some(1),
             address: None,
             named_resources: String::new(),
+            bound_ports: Vec::new(),
         };
         let requested_at = cache.clock();
         cache.invalidate("1");

@@ -220,6 +220,7 @@ impl FakeEngine {
             pid: None,
             address: None,
             named_resources: plan.labels.get(RESOURCE_NAMES_LABEL).cloned().unwrap_or_default(),
+            bound_ports: Vec::new(),
         };
         self.containers.insert(plan.name.clone(), container);
     }
