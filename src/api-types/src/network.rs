@@ -125,9 +125,9 @@ pub struct SwarmNetworkSpec {
     /// The network from which each node copies the settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config_from: Option<NetworkConfigReference>,
-    /// The requested subnets.
-    #[serde(rename = "IPAMOptions")]
-    pub ipam_options: IpamOptions,
+    /// The requested subnets, if the request had IPAM settings.
+    #[serde(rename = "IPAMOptions", skip_serializing_if = "Option::is_none")]
+    pub ipam_options: Option<IpamOptions>,
     /// Always `swarm`.
     pub scope: Scope,
 }

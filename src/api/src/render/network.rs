@@ -121,7 +121,7 @@ fn swarm_network(view: &NetworkView) -> SwarmNetwork {
             attachable: spec.attachable.unwrap_or(false),
             ingress: view.is_ingress,
             config_from: spec.config_from.clone().filter(|from| !from.network.is_empty()),
-            ipam_options: ipam_options(requested_subnets(&spec)),
+            ipam_options: (spec.ipam.is_some() || view.is_ingress).then(|| ipam_options(requested_subnets(&spec))),
             scope: Scope::Swarm,
         },
         driver_state,
@@ -233,7 +233,7 @@ mod tests {
         let network = json!({
             "ID": front.public(views::NOW).to_string(), "Version": { "Index": networks[0].index.0 }, "CreatedAt": time, "UpdatedAt": time,
             "Spec": { "Name": "front", "Labels": {}, "DriverConfiguration": { "Name": "overlay" }, "Attachable": true,
-                "IPAMOptions": { "Driver": default }, "Scope": "swarm" },
+                "Scope": "swarm" },
             "DriverState": { "Name": "overlay" },
             "IPAMOptions": { "Driver": default, "Configs": [{ "Subnet": "10.200.1.0/24", "Gateway": "10.200.1.1" }] },
         });
