@@ -112,7 +112,7 @@ async fn job_completes_once_and_reruns_on_update() {
     let output = cli.run(2, "service update --label-rm nothing five").await;
     assert!(output.contains("job complete"), "{output}");
     let second = task_ids("five").await;
-    assert!(second.len() == 5 && second.is_disjoint(&first), "{first:?} {second:?}");
+    assert!(second.len() == 10 && second.is_superset(&first), "{first:?} {second:?}");
     let output = cli.run(2, "service rollback five").await;
     assert!(output.contains("job complete"), "{output}");
     cli.run(0, "service rm five each").await;
@@ -126,16 +126,16 @@ async fn service_references_must_exist_and_block_removal() {
     assert!(error.contains("secret not found: nothing"), "{error}");
     let error = cli.run_failing(0, "service create --network nothing demo/greeter:1").await;
     assert!(error.contains("network nothing not found"), "{error}");
-    let bridge_error = cli.run_failing(0, "service create --network bridge demo/greeter:1").await;
-    assert!(bridge_error.contains("the host network is supported"), "{bridge_error}");
-    // A secret is in use while a paused rollout can still roll back to it.
+    cli.run(0, "service create -d --name bridged --network bridge demo/greeter:1").await;
+    cli.run(0, "service rm bridged").await;
+    // As in Swarm, a secret is free once the spec drops it, even if the update does not complete.
     cli.run(0, "secret create x x").await;
     cli.run(0, "service create -q --update-monitor 50ms --name web --secret x demo/greeter:1").await;
-    cli.run(0, "service update -d --secret-rm x --image demo/greeter:bad web").await;
     assert!(cli.run_failing(0, "secret rm x").await.contains("in use by the following service: web"));
-    cli.run(0, "service rollback -q web").await;
-    cli.run(0, "service rm web").await;
+    cli.run(0, "service update -d --secret-rm x --image demo/greeter:bad web").await;
     cli.run(0, "secret rm x").await;
+    assert!(cli.run_failing(0, "service rollback -q web").await.contains("secret not found"));
+    cli.run(0, "service rm web").await;
     cli.demo.shutdown().await;
 }
 

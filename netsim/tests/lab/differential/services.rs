@@ -31,9 +31,12 @@ pub fn remove(pair: &mut Pair, services: &[&str]) {
     for service in services {
         pair.delete(&format!("/services/{service}"));
     }
-    // Docker 20.10 sometimes keeps the finished tasks of a removed job.
-    let is_of_job = |task: &Value| task["JobIteration"].is_object();
-    pair.wait_for("/tasks", |tasks| tasks.as_array().is_some_and(|tasks| tasks.iter().all(is_of_job)));
+    wait_until_tasks_are_removed(pair);
+}
+
+/// Swarm can keep the completed tasks of a removed job, so those are ignored.
+pub fn wait_until_tasks_are_removed(pair: &mut Pair) {
+    pair.wait_for("/tasks", |tasks| tasks.as_array().unwrap().iter().all(|task| task["JobIteration"].is_object()));
 }
 
 pub fn lifecycle(pair: &mut Pair) {
@@ -107,7 +110,7 @@ fn filters(pair: &mut Pair) {
 pub fn endpoints(pair: &mut Pair) {
     pair.post("/networks/create", json!({ "Name": "front", "Driver": "overlay" }));
     let networks = json!([{ "Target": "front", "DriverOpts": { "a": "b" } }]);
-    let ports = |mode: &str, number: u16| json!([{ "TargetPort": 80, "PublishedPort": number, "PublishMode": mode }]);
+    let ports = |mode: &str, number: u16| json!([{ "TargetPort": 80, "PublishedPort": number, "PublishMode": mode, "Protocol": "udp" }]);
     let cases = [
         ("plain", json!({ "EndpointSpec.Mode": "vip" })),
         ("outer", json!({ "Networks": networks })),
@@ -177,8 +180,7 @@ pub fn task_states(pair: &mut Pair) {
     }
     pair.tolerate("job-numbers", "/0/Slot").tolerate("job-numbers", "/0/JobIteration").get(&tasks_of("job"));
     pair.tolerate("job-numbers", "/JobStatus/JobIteration").get("/services/job");
-    pair.tolerate("task-errors", "/0/Status/Err").tolerate("task-errors", "/0/Status/ContainerStatus/ExitCode");
-    pair.get(&tasks_of("isolation"));
+    pair.tolerate("task-errors", "/0/Status/Err").get(&tasks_of("isolation"));
     pair.wait_for(&tasks_of("constraint"), |tasks| tasks[0]["Status"]["Err"].is_string());
     pair.tolerate("task-errors", "/0/Status/Err").tolerate("container-status", "/0/Status/ContainerStatus");
     pair.get(&tasks_of("constraint"));

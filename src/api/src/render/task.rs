@@ -67,8 +67,9 @@ impl TaskRow<'_> {
         let final_phase = status.as_ref().filter(|status| task.is_finished(Some(status))).map(|status| status.phase);
         match (self.attempt, final_phase) {
             (Attempt::Past(_), _) => &TaskState::Shutdown,
+            (_, Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
             _ if !task.desired.is_live() => task.desired.to_api(),
-            (_, None | Some(TaskPhase::Complete)) if is_job_task(self.view) => &TaskState::Complete,
+            (_, None) if is_job_task(self.view) => &TaskState::Complete,
             (_, Some(_)) => &TaskState::Shutdown,
             (_, None) => task.desired.to_api(),
         }
@@ -150,6 +151,8 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         // The reason for the shutdown is more useful than the generic message.
         ("", reason) if status.phase == TaskPhase::Shutdown && !reason.is_empty() => reason,
         ("", _) => default_message(status.phase),
+        // Swarm keeps the message of the last step that succeeded. The reason is in `Err`.
+        _ if matches!(status.phase, TaskPhase::Failed | TaskPhase::Rejected) => default_message(status.phase),
         (message, _) => message,
     };
     let error = match &view.stale_reason {
@@ -165,7 +168,8 @@ fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> Ta
         }
         None => &status.error,
     };
-    let container = container_status(status.container_id.as_deref(), status.pid, status.exit_code);
+    let pid = status.pid.filter(|_| !status.has_ended());
+    let container = container_status(status.container_id.as_deref(), pid, status.exit_code);
     TaskStatus {
         message: message.to_owned(),
         port_status: PortStatus { ports: host_ports(view, status) },
