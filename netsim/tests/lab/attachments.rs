@@ -197,6 +197,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
     docker(&cluster, 1, &format!("run --rm --network lan {} {}", busybox_image(), get("local", "5000")));
 
     let query = |args: &str| String::from_utf8(try_docker(&cluster, 1, args).stdout).unwrap();
+    assert!(query("network inspect front").contains(&web) && query("network inspect lan").contains(&local));
     let mut chosen = String::new();
     cluster.wait_until(1, "the task reports its port", || {
         let ports = query("service ps --format {{.Ports}} both");

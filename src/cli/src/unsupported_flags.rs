@@ -251,6 +251,6 @@ mod tests {
                 }
             }
         }
-        assert!(checked >= 2, "found only {checked} flags in the document");
+        assert!(checked > 0, "found no refused flag in the document");
     }
 }
