@@ -3,7 +3,7 @@
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::CliCommand;
-use crate::support::http;
+use crate::support::{http, wait_until};
 use serde_json::{Value, json};
 
 const UNSAFE_NAMES: [&str; 7] = ["../up", "..", "/etc/passwd", "a/../../b", "a/b", "a\\..\\b", "a\u{0}b"];
@@ -24,26 +24,36 @@ async fn names_with_path_traversal_are_rejected() {
             ("/secrets/create", json!({"Name": name, "Data": "eA=="})),
             ("/configs/create", json!({"Name": name, "Data": "eA=="})),
             ("/networks/create", json!({"Name": name, "Driver": "overlay", "Scope": "swarm"})),
-            (
-                "/services/create",
-                service("web", json!({"Mounts": [{"Type": "volume", "Source": name, "Target": "/data"}]})),
-            ),
         ] {
             let response = post(path, &body).await;
             assert_eq!(response.status, 400, "{path} {body}: {response:?}");
         }
     }
-    let id = post("/secrets/create", &json!({"Name": "key", "Data": "eA=="})).await.expect_json(201)["ID"].take();
-    let service_with_secret_at = |target: &str| {
-        let file = json!({"Name": target, "UID": "0", "GID": "0", "Mode": 292});
-        service("web", json!({"Secrets": [{"SecretID": id, "SecretName": "key", "File": file}]}))
-    };
-    for target in ["../key", "a/../../key", "..", "/run/../etc/key", "key/"] {
-        let response = post("/services/create", &service_with_secret_at(target)).await;
-        assert!(response.status == 400 && response.body.contains(".."), "{target}: {response:?}");
+    // Swarm stores any volume name, and rejects the task.
+    for (number, name) in UNSAFE_NAMES.into_iter().enumerate() {
+        let service_name = format!("volume{number}");
+        let mut spec =
+            service(&service_name, json!({"Mounts": [{"Type": "volume", "Source": name, "Target": "/data"}]}));
+        spec["Mode"]["Replicated"]["Replicas"] = json!(1);
+        let id = post("/services/create", &spec).await.expect_json(201)["ID"].take();
+        wait_until(&format!("the task with volume {name:?} is rejected"), async || {
+            let tasks = agent.get("/tasks").await;
+            tasks
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|task| task["ServiceID"] == id && task["Status"]["State"] == "rejected")
+        })
+        .await;
     }
-    // Docker allows an absolute target inside the container.
-    assert_eq!(post("/services/create", &service_with_secret_at("/etc/app/key")).await.status, 201);
+    assert_eq!(agent.get("/peer/volumes").await["Volumes"], json!([]));
+    // As in Docker, a secret's target is resolved inside the container. It is never a path on the node.
+    let id = post("/secrets/create", &json!({"Name": "key", "Data": "eA=="})).await.expect_json(201)["ID"].take();
+    for (target, expected) in [("../key", "/run/key"), ("a/../../../../key", "/key"), ("/run/../etc/key", "/etc/key")] {
+        let file = json!({"Name": target, "UID": "0", "GID": "0", "Mode": 292});
+        let spec = service("web", json!({"Secrets": [{"SecretID": id, "SecretName": "key", "File": file}]}));
+        assert_eq!(peer_model::spec::parse(&spec.to_string()).unwrap().task.container.files[0].target, expected);
+    }
     let bind = service("binds", json!({"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}));
     assert_eq!(post("/services/create", &bind).await.status, 201, "a bind mount may use any path, as in Docker");
     for stack in ["../x", "a/b", ".."] {
