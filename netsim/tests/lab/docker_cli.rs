@@ -171,9 +171,11 @@ fn host_network_devices_and_templates_reach_containers() {
         let app = fs::read_to_string(mount("/etc/app")["Source"].as_str().unwrap()).unwrap();
         assert_eq!(app, format!("web on {} hunter2", hostname.trim()));
     }
-    let (succeeded, error) =
-        cli.command(&cli.lab.socket(1), &format!("service create --network host -p 80:5000 {}", image("1")));
-    assert!(!succeeded && error.contains("cannot be reached through the mesh"), "{error}");
-    cli.run(2, "service rm web");
+    // As in Swarm, the service is stored and its tasks are rejected.
+    cli.run(1, &format!("service create -d --name meshed --network host -p 80:5000 {}", image("1")));
+    cli.wait_for_output(1, "service ps --no-trunc meshed", |table| {
+        table.contains("cannot be reached through the mesh")
+    });
+    cli.run(2, "service rm web meshed");
     cli.wait_for_output(1, "ps -aq", str::is_empty);
 }

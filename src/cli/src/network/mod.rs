@@ -22,7 +22,7 @@ use peer_api_types::{EmptyResponse, Network, StringMap, percent_encode};
 /// Manage networks
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {
-    Create(create::CreateArgs),
+    Create(Box<create::CreateArgs>),
     /// List networks
     #[command(
         visible_alias = "list",

@@ -28,7 +28,7 @@ pub struct ServiceView {
     /// The revision that the service should run: `service.current`, or the target of an automatic
     /// rollback.
     pub effective: RevisionId,
-    /// Docker's `ServiceSpec` of the effective revision, exactly as submitted.
+    /// Docker's `ServiceSpec` of the effective revision, as it is stored.
     pub spec_json: String,
     /// The parsed form of `spec_json`.
     pub spec: Arc<ServiceSpec>,
