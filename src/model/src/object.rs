@@ -1,7 +1,7 @@
 //! Secrets, configs and networks: named objects that services refer to.
 //!
 //! All kinds share one record type. It holds a name that is unique within the kind, the Docker spec
-//! as the client sent it, and the content.
+//! as JSON, and the content.
 //!
 //! A secret's content is encrypted before it is stored in a record, and decrypted only when a
 //! container needs it. Reading it requires the cluster key. `Debug` output never includes content.
@@ -72,7 +72,7 @@ pub struct Object {
     pub name: String,
     /// Labels from the spec.
     pub labels: BTreeMap<String, String>,
-    /// Docker's spec exactly as the client sent it, but without `Data`.
+    /// Docker's spec as JSON, without `Data`.
     pub spec_json: String,
     /// The content of a config, or the encrypted content of a secret.
     pub data: Vec<u8>,
