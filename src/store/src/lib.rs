@@ -43,7 +43,7 @@ use peer_model::rebalance::Rebalance;
 use peer_model::record::{Hlc, Key, LogId, Record, RevisionId, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
-use peer_model::task::{Task, TaskStatus};
+use peer_model::task::{Slot, Task, TaskStatus};
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::volume::VolumeBinding;
 use peer_model::wire::codec::{self, CodecError};
@@ -410,6 +410,26 @@ impl Store {
     /// Iterates over all tasks in id order.
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
         self.records.values(KeyKind::Task).filter_map(|v| if let Value::Task(t) = v { Some(t) } else { None })
+    }
+
+    /// Iterates over the tasks of a service, ordered by slot and then by id.
+    pub fn tasks_of(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+        self.records.tasks_in(service, Slot::Replica(0)..=Slot::Node(NodeId::from_u128(u128::MAX)))
+    }
+
+    /// Iterates over the tasks of one slot in id order.
+    pub fn tasks_in(&self, service: ServiceId, slot: Slot) -> impl Iterator<Item = &Task> {
+        self.records.tasks_in(service, slot..=slot)
+    }
+
+    /// Iterates over the tasks that are assigned to a node, in id order.
+    pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+        self.records.tasks_on(Some(node))
+    }
+
+    /// Iterates over the tasks that have no node, in id order.
+    pub fn unplaced_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.records.tasks_on(None)
     }
 
     /// Iterates over the ids of the tasks that have a tombstone.

@@ -1,6 +1,7 @@
 //! In-memory index of the current version of each key.
 //!
-//! It makes two operations cheap: looking up one key, and iterating over the values of one kind.
+//! It makes three operations cheap: looking up one key, iterating over the values of one kind, and
+//! finding the tasks of a service, a slot or a node.
 //! Tombstones are kept for a day and can far outnumber the values, so they are indexed separately.
 //! The caller decides which version of a key wins.
 //!
@@ -9,7 +10,9 @@
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
+use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, Record, Value};
+use peer_model::task::{Slot, Task};
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
@@ -59,14 +62,29 @@ pub(super) struct RecordIndex {
     by_key: HashTable<Arc<Record>>,
     live: [OrderedRecords; KeyKind::Remaining as usize + 1],
     tombstones: OrderedRecords,
+    tasks_by_slot: BTreeMap<(ServiceId, Slot, TaskId), Arc<Record>>,
+    tasks_by_node: BTreeMap<(Option<NodeId>, TaskId), Arc<Record>>,
+}
+
+const FIRST_TASK: TaskId = TaskId::from_u128(0);
+const LAST_TASK: TaskId = TaskId::from_u128(u128::MAX);
+
+fn task_of(record: &Arc<Record>) -> Option<&Task> {
+    if let Some(Value::Task(task)) = &record.value { Some(task) } else { None }
 }
 
 impl RecordIndex {
     /// Creates an empty index. `seed` must be random, so that no set of names collides in every
     /// run. It need not be secret, because members are trusted.
     pub fn new(seed: u64) -> Self {
-        let hasher = FixedState::with_seed(seed);
-        Self { hasher, by_key: HashTable::new(), live: Default::default(), tombstones: OrderedRecords::new() }
+        Self {
+            hasher: FixedState::with_seed(seed),
+            by_key: HashTable::new(),
+            live: Default::default(),
+            tombstones: OrderedRecords::new(),
+            tasks_by_slot: BTreeMap::new(),
+            tasks_by_node: BTreeMap::new(),
+        }
     }
 
     /// Returns the number of records, including tombstones.
@@ -109,6 +127,17 @@ impl RecordIndex {
         self.live[KeyKind::of(keys.start()) as usize].range(keys).filter_map(|(_, record)| record.value.as_ref())
     }
 
+    /// Iterates over a service's tasks in a range of slots, ordered by slot and then by id.
+    pub fn tasks_in(&self, service: ServiceId, slots: RangeInclusive<Slot>) -> impl Iterator<Item = &Task> {
+        let keys = (service, *slots.start(), FIRST_TASK)..=(service, *slots.end(), LAST_TASK);
+        self.tasks_by_slot.range(keys).filter_map(|(_, record)| task_of(record))
+    }
+
+    /// Iterates over the tasks of a node, or over the tasks without a node, in id order.
+    pub fn tasks_on(&self, node: Option<NodeId>) -> impl Iterator<Item = &Task> {
+        self.tasks_by_node.range((node, FIRST_TASK)..=(node, LAST_TASK)).filter_map(|(_, record)| task_of(record))
+    }
+
     /// Iterates over the tombstones in key order.
     pub fn tombstones(&self) -> impl Iterator<Item = &Record> {
         self.tombstones.values().map(Arc::as_ref)
@@ -117,6 +146,13 @@ impl RecordIndex {
     /// Inserts `record` and returns the version that it replaces.
     pub fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
         self.ordered_index_for(&record).insert(record.key.clone(), record.clone());
+        if matches!(record.key, Key::Task(_)) {
+            self.unindex_task(&record.key);
+        }
+        if let Some(task) = task_of(&record) {
+            self.tasks_by_slot.insert((task.service, task.slot, task.id), record.clone());
+            self.tasks_by_node.insert((task.node, task.id), record.clone());
+        }
         let has_value = record.value.is_some();
         let hash = |record: &Arc<Record>| self.hasher.hash_one(&record.key);
         let old = match self.by_key.entry(hash(&record), |stored| stored.key == record.key, hash) {
@@ -134,8 +170,16 @@ impl RecordIndex {
 
     /// Removes and returns the record of `key`, without leaving a tombstone.
     pub fn remove(&mut self, key: &Key) -> Option<Arc<Record>> {
+        self.unindex_task(key);
         let (old, _) = self.by_key.find_entry(self.hasher.hash_one(key), |record| record.key == *key).ok()?.remove();
         self.ordered_index_for(&old).remove(key)
+    }
+
+    fn unindex_task(&mut self, key: &Key) {
+        if let Some(&Task { id, service, slot, node, .. }) = self.get(key).and_then(task_of) {
+            self.tasks_by_slot.remove(&(service, slot, id));
+            self.tasks_by_node.remove(&(node, id));
+        }
     }
 
     fn ordered_index_for(&mut self, record: &Record) -> &mut OrderedRecords {
@@ -152,7 +196,7 @@ impl PartialEq for RecordIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+    use peer_model::ids::ObjectId;
     use peer_model::object::ObjectKind;
     use peer_model::record::{Hlc, RevisionId, Stamp, Term};
     use proptest::prelude::*;

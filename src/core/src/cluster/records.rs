@@ -23,9 +23,6 @@ pub trait StoreExt {
     /// Returns a node's hostname, or its id if the hostname is unknown.
     fn hostname(&self, node: NodeId) -> String;
 
-    /// Returns the tasks that are assigned to a node.
-    fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Task>;
-
     /// Returns how many finished tasks each slot keeps.
     fn task_history(&self) -> usize;
 
@@ -148,10 +145,6 @@ impl StoreExt for Store {
     fn hostname(&self, node: NodeId) -> String {
         let known = self.description(node).filter(|description| !description.hostname.is_empty());
         known.map_or_else(|| node.to_string(), |description| description.hostname.clone())
-    }
-
-    fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
-        self.tasks().filter(move |task| task.node == Some(node))
     }
 
     fn task_history(&self) -> usize {

@@ -210,7 +210,7 @@ impl Planner {
     ) -> ReconcileInput<'a> {
         let store = &cluster.store;
         let stamp = |key: Key| store.record(&key).map(|record| record.stamp);
-        let unplaced = store.tasks().filter(|task| task.node.is_none() && task.desired.is_live()).map(|task| task.id);
+        let unplaced = store.unplaced_tasks().filter(|task| task.desired.is_live()).map(|task| task.id);
         let volume_state = |binding: &VolumeBinding| VolumeState {
             binding: binding.clone(),
             is_committed: self.committed_volumes.get(&binding.name).copied()
