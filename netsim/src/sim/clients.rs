@@ -121,8 +121,9 @@ impl Clients {
             self.open.remove(&id);
             return;
         };
+        let backends: Vec<_> = backends.iter().collect();
         let round_robin = mesh.next_turn();
-        let order = (0..backends.len()).map(|n| &backends[round_robin.wrapping_add(n) % backends.len()]);
+        let order = (0..backends.len()).map(|n| backends[round_robin.wrapping_add(n) % backends.len()]);
         let chosen = order.into_iter().find(|b| !request.tried.contains(&b.task)).cloned();
         let Some(backend) = chosen.filter(|_| request.tried.len() < MAX_TRIES) else {
             if now >= request.started_at + NO_BACKEND_TIMEOUT_US {

@@ -139,10 +139,15 @@ impl Router {
     }
 
     fn apply_change(&mut self, change: Change, now: u64) {
-        let Change::Name(name, Some(before)) = self.table.apply(change) else { return };
+        let (name, before) = match self.table.apply(change) {
+            Change::Name(name, Some(before)) => (name, before),
+            Change::NameAddress { name, address, is_present: true } => (name, vec![address]),
+            _ => return,
+        };
         let expires_at = now + dns::TTL.as_micros() as u64;
         let after = self.table.names.get(&name);
-        let removed = before.into_iter().filter(|address| after.is_none_or(|after| !after.contains(address)));
+        let removed =
+            before.into_iter().filter(|address| after.is_none_or(|after| after.binary_search(address).is_err()));
         self.cached.extend(removed.map(|address| CachedAnswer { name: name.clone(), address, expires_at }));
     }
 

@@ -33,6 +33,7 @@ pub mod inspect;
 pub mod io;
 mod leader;
 mod local;
+mod multiset;
 mod outbox;
 mod planning;
 mod query;
@@ -53,7 +54,6 @@ use cluster_events::{ChangeTracker, ClusterEvent};
 use io::{Effect, Event, MeshEvent, NetworkEvent, Notice, Request, RequestId};
 use local::PermitGrant;
 use peer_membership::MembersPart;
-use peer_model::engine::EngineEvent;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::Liveness;
@@ -166,13 +166,7 @@ impl Core {
                 self.outbox.warn(format!("disk write failed: {reason}"));
                 self.outbox.persist_failed(id, reason, now.mono);
             }
-            Event::Engine(event) => {
-                let observed = matches!(event, EngineEvent::Observed(_));
-                self.local.worker.handle_engine(event, now);
-                if observed {
-                    self.routes.refresh_addresses(&self.local.worker);
-                }
-            }
+            Event::Engine(event) => self.local.worker.handle_engine(event, now),
             Event::Mesh(MeshEvent::Applied { version }) => self.routes.mark_mesh_applied(version),
             Event::Mesh(MeshEvent::Drained { task }) => self.drain_networks(task, now),
             Event::Mesh(MeshEvent::PortsBlocked(ports)) => {
@@ -265,6 +259,7 @@ impl Core {
             self.on_store(output, now);
             progressed = true;
         }
+        self.local.assign_changed(&self.cluster.store, &mut self.cluster.specs, &mut self.outbox, now);
         progressed
     }
 
@@ -323,8 +318,6 @@ impl Core {
             }
             housekeeping.orphans.stop_expired(&mut local.worker, outbox, now);
             cluster.specs.prune(&cluster.store);
-            // When a task moves to its next attempt, its address changes without an engine event.
-            self.routes.refresh_addresses(&local.worker);
             self.routes.mark_members_dirty();
             cluster.update_heartbeat_peers(now.mono);
         }
@@ -529,6 +522,7 @@ impl Core {
         match output {
             Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
             Output::Status(status) => self.local.queue_status(status),
+            Output::AddressChanged(task) => self.routes.address_changed(task),
             Output::Deregister(task) => self.deregister(task, now),
             Output::AwaitDrained { task, deregistered_everywhere } => {
                 self.outbox.push_now(Effect::AwaitDrained { task, deregistered_everywhere });
@@ -615,38 +609,32 @@ impl Core {
         if let Some(record) = store.record(&key).filter(|record| !record.lineage.is_empty()) {
             conflicts.record_changed(record, outbox);
         }
+        local.record_changed(&key, store);
         match key {
             Key::Task(id) => {
                 let (old_service, new_service) = (routes.service_of(id), store.task(id).map(|t| t.service));
                 routes.task_changed(id, store);
                 leader.recheck_permits();
                 leader.schedule_plan(old_service.into_iter().chain(new_service));
-                local.assign(id, store, specs, outbox, now);
             }
             Key::TaskStatus(id) => {
                 leader.schedule_plan(routes.service_of(id));
                 routes.task_changed(id, store);
-                local.restore_status(id, store);
             }
             Key::Service(id) => {
                 routes.service_changed(id);
                 leader.schedule_plan([id]);
-                local.service_changed(id, store, specs, outbox, now);
-                if store.volumes().next().is_some() {
-                    local.volumes_changed(store, specs, outbox, now);
-                }
             }
             Key::Rollout(service) => {
                 leader.schedule_plan([service]);
                 // An automatic rollback changes the service's aliases.
-                routes.service_changed(service);
+                routes.service_names_changed(service);
             }
             Key::Revision(service, revision) => {
                 leader.schedule_plan([service]);
                 specs.load(service, revision, store, outbox);
                 // The revision contains the service's aliases and the options for its ports.
                 routes.service_changed(service);
-                local.revision_changed(revision, store, specs, outbox, now);
             }
             Key::NodeDescription(node) => {
                 if node == members.me() {
@@ -661,18 +649,14 @@ impl Core {
                 self.check_removal(node, now);
             }
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
-            Key::Object(kind, id) => {
-                local.object_changed(kind, id, store, specs, outbox, now);
+            Key::Object(kind, _) => {
                 if kind == ObjectKind::Network {
                     leader.schedule_plan([]);
                 }
             }
             Key::TaskHistoryLimit => leader.schedule_full_plan(),
             Key::MetricsSalt | Key::RebalancePolicy | Key::SwarmSettings | Key::NodeName(_) => {}
-            Key::Volume(_) => {
-                leader.schedule_full_plan();
-                local.volumes_changed(store, specs, outbox, now);
-            }
+            Key::Volume(_) => leader.schedule_full_plan(),
             Key::Rebalance(service) => leader.schedule_plan([service]),
             Key::Cluster | Key::NetworkSettings | Key::IngressNetwork => {
                 routes.networks_changed();
@@ -681,10 +665,9 @@ impl Core {
             Key::Subnet(_) => {
                 routes.networks_changed();
                 leader.schedule_plan([]);
-                local.addresses_changed(store, specs, outbox, now);
             }
             Key::VirtualIps(service) => {
-                routes.service_changed(service);
+                routes.service_names_changed(service);
                 leader.schedule_plan([]);
             }
             Key::NodeBlocks(node) | Key::Attachments(node) => {
@@ -693,7 +676,6 @@ impl Core {
                 if node == members.me() {
                     // After a disk rollback, a record of an earlier generation may arrive.
                     self.description.write_attachments(store, now);
-                    local.addresses_changed(store, specs, outbox, now);
                 }
             }
         }

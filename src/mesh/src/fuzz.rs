@@ -34,7 +34,9 @@ pub async fn tunnel(bytes: &[u8]) {
         ((task, (Protocol::Udp, TARGET)), addr(udp.local_addr())),
     ]);
     let routing = RoutingState::new();
-    drop(routing.replace_table(std::sync::Arc::new(RouteTable { local_targets: local, ..RouteTable::default() })));
+    drop(
+        routing.replace_table(std::sync::Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })),
+    );
     let (mut peer, server_side) = tokio::io::duplex(1 << 17);
     let (recv, send) = tokio::io::split(server_side);
     let client = async {

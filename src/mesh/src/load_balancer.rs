@@ -2,15 +2,15 @@
 
 use peer_model::ids::TaskId;
 use peer_model::spec::PortOptions;
-use peer_routing::{Backend, BackendAddress};
+use peer_routing::{Backend, BackendAddress, Backends};
 use std::net::IpAddr;
 
 /// Selects a backend that is not in `tried`, or returns `None` if there is none.
-/// `round_robin_index` must increase with every selection for the port.
+/// Round robin continues after `previous`, the port's last selection.
 pub fn select_backend<'a>(
-    backends: &'a [Backend],
+    backends: &'a Backends,
     options: &PortOptions,
-    round_robin_index: usize,
+    previous: Option<TaskId>,
     client: IpAddr,
     tried: &[TaskId],
 ) -> Option<&'a Backend> {
@@ -23,15 +23,7 @@ pub fn select_backend<'a>(
         // moves only that replica's clients.
         return backends.iter().filter(is_eligible).max_by_key(|b| rendezvous_hash(client, b.task));
     }
-    if only_local {
-        // Rotate among the eligible backends only. Skipping forward would overload a backend that
-        // follows many ineligible ones.
-        let count = backends.iter().filter(is_eligible).count();
-        return backends.iter().filter(is_eligible).nth(round_robin_index % count.max(1));
-    }
-    (0..backends.len())
-        .filter_map(|n| backends.get(round_robin_index.wrapping_add(n) % backends.len()))
-        .find(is_eligible)
+    backends.iter_after(previous).find(is_eligible)
 }
 
 /// Returns the rendezvous hash of `client` and `task`. Uses the SplitMix64 finalizer, so every
@@ -73,18 +65,21 @@ mod tests {
 
     #[test]
     fn prefer_local_rotates_local_replicas_and_falls_back_to_remote() {
-        let backends = [backend(1, false), backend(2, true), backend(3, false), backend(4, true)];
+        let backends = Backends::from([backend(1, false), backend(2, true), backend(3, false), backend(4, true)]);
         let options = PortOptions { prefer_local: true, ..PortOptions::default() };
         let mut counts = BTreeMap::<u128, usize>::new();
-        for round_robin_index in 0..100 {
-            let chosen = select_backend(&backends, &options, round_robin_index, client(1), &[]).unwrap();
+        let mut previous = None;
+        for _ in 0..100 {
+            let chosen = select_backend(&backends, &options, previous, client(1), &[]).unwrap();
+            previous = Some(chosen.task);
             *counts.entry(chosen.task.as_u128()).or_default() += 1;
         }
         assert_eq!(counts, BTreeMap::from([(2, 50), (4, 50)]));
         let local_tasks = [TaskId::from_u128(2), TaskId::from_u128(4)];
-        assert_eq!(select_backend(&backends, &options, 0, client(1), &local_tasks[..1]).unwrap().task.as_u128(), 4);
+        assert_eq!(select_backend(&backends, &options, None, client(1), &local_tasks[..1]).unwrap().task.as_u128(), 4);
         assert!(
-            [1, 3].contains(&select_backend(&backends, &options, 0, client(1), &local_tasks).unwrap().task.as_u128())
+            [1, 3]
+                .contains(&select_backend(&backends, &options, None, client(1), &local_tasks).unwrap().task.as_u128())
         );
     }
 
@@ -92,15 +87,18 @@ mod tests {
     #[test]
     fn sticky_source_spreads_evenly_and_moves_only_clients_of_removed_replica() {
         let options = PortOptions { sticky_source: true, ..PortOptions::default() };
-        let ten: Vec<Backend> = (1..=10).map(|n| backend(n, false)).collect();
-        let nine: Vec<Backend> = ten.iter().filter(|b| b.task.as_u128() != 4).cloned().collect();
+        let ten: Backends = (1..=10).map(|n| backend(n, false)).collect();
+        let nine: Backends = ten.iter().filter(|b| b.task.as_u128() != 4).cloned().collect();
         let mut counts = BTreeMap::<u128, usize>::new();
         for n in 0..10_000 {
-            let task_for = |backends: &[Backend], round_robin_index| {
-                select_backend(backends, &options, round_robin_index, client(n), &[]).unwrap().task.as_u128()
+            let task_for = |backends: &Backends, previous| {
+                select_backend(backends, &options, Some(TaskId::from_u128(previous)), client(n), &[])
+                    .unwrap()
+                    .task
+                    .as_u128()
             };
             let (before, after) = (task_for(&ten, 0), task_for(&nine, 7));
-            assert_eq!(before, task_for(&ten, 5), "the round-robin index must not affect sticky selection");
+            assert_eq!(before, task_for(&ten, 5), "the previous selection must not affect sticky selection");
             assert!(before == after || before == 4, "client {n} moved from {before} to {after}");
             *counts.entry(before).or_default() += 1;
         }

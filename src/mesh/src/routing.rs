@@ -5,7 +5,7 @@ use super::load_balancer::select_backend;
 use super::view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::PortOptions;
-use peer_routing::{Backend, BackendAddress, Port, RouteTable};
+use peer_routing::{Backend, BackendAddress, Backends, Port, RouteTable};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,8 +33,8 @@ struct Inner {
     /// The sender is cloned for each connection that is routed with this table. The receiver closes
     /// when all senders are dropped.
     connect_guard: (ConnectGuard, mpsc::Receiver<()>),
-    /// The round-robin index of each port.
-    round_robin: BTreeMap<Port, usize>,
+    /// The last selected replica of each port.
+    round_robin: BTreeMap<Port, TaskId>,
     open: BTreeMap<TaskId, BTreeMap<u64, Arc<ConnectionActivity>>>,
     next_id: u64,
     /// Counters of each port, kept while the port is in the table.
@@ -176,9 +176,8 @@ impl RoutingState {
     pub fn replace_table(&self, table: Arc<RouteTable>) -> mpsc::Receiver<()> {
         let mut inner = self.lock();
         inner.table = table.clone();
-        let is_routable = |port: &Port, task: TaskId| {
-            table.ports.get(port).is_some_and(|backends| backends.iter().any(|b| b.task == task))
-        };
+        let is_routable =
+            |port: &Port, task: TaskId| table.ports.get(port).is_some_and(|backends| backends.contains(task));
         inner.replicas.retain(|(port, task), replica| replica.open > 0 || is_routable(port, *task));
         inner.totals.retain(|port, _| table.ports.contains_key(port));
         inner.round_robin.retain(|port, _| table.ports.contains_key(port));
@@ -225,10 +224,9 @@ impl RoutingState {
         let table = inner.table.clone();
         let backends = table.ports.get(&port)?;
         let options = table.options(port);
-        let index = inner.round_robin.entry(port).or_default();
-        let start = *index;
-        *index = index.wrapping_add(1);
-        let backend = select_backend(backends, &options, start, client, tried)?.clone();
+        let previous = inner.round_robin.get(&port).copied();
+        let backend = select_backend(backends, &options, previous, client, tried)?.clone();
+        inner.round_robin.insert(port, backend.task);
         let connect_guard = inner.connect_guard.0.clone();
         let counters = inner.totals.entry(port).or_default().clone();
         let replica = inner.replicas.entry((port, backend.task)).or_insert_with(|| ReplicaStats::new(&backend));
@@ -312,7 +310,7 @@ impl RoutingState {
 
     /// Returns true if new connections on `port` may go to `task`.
     pub fn is_routable(&self, port: Port, task: TaskId) -> bool {
-        self.lock().table.ports.get(&port).is_some_and(|backends| backends.iter().any(|b| b.task == task))
+        self.lock().table.ports.get(&port).is_some_and(|backends| backends.contains(task))
     }
 
     /// Returns true if a pooled connection to this target of `task` may be kept for `port`.
@@ -334,12 +332,12 @@ impl RoutingState {
     /// Returns the current ports, replicas and counters.
     pub fn view(&self) -> MeshView {
         let inner = self.lock();
-        let port_view = |(port, backends): (&Port, &Arc<[Backend]>)| {
+        let port_view = |(port, backends): (&Port, &Backends)| {
             let routable = backends.iter().map(|b| {
                 let replica = inner.replicas.get(&(*port, b.task));
                 replica.map_or_else(|| ReplicaStats::new(b), ReplicaStats::copy).view(b.task, ReplicaState::Routable)
             });
-            let is_routable = |task: TaskId| backends.iter().any(|b| b.task == task);
+            let is_routable = |task: TaskId| backends.contains(task);
             let port_replicas =
                 inner.replicas.range((*port, TaskId::from_u128(0))..=(*port, TaskId::from_u128(u128::MAX)));
             let draining = port_replicas
@@ -414,8 +412,7 @@ impl Drop for TrackedConnection {
             replica.open = replica.open.saturating_sub(1);
             replica.open == 0
         });
-        let routable =
-            || inner.table.ports.get(port).is_some_and(|backends| backends.iter().any(|b| b.task == self.task));
+        let routable = || inner.table.ports.get(port).is_some_and(|backends| backends.contains(self.task));
         if was_last && !routable() {
             inner.replicas.remove(&key);
         }

@@ -8,7 +8,7 @@ use super::{DataPlane, ReplicaState, TunnelFuture, TunnelOpener, UserspaceDataPl
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol, ProxyProtocol};
 use peer_routing::MeshEvent;
-use peer_routing::{Backend, BackendAddress, RouteTable};
+use peer_routing::{Backend, BackendAddress, Backends, RouteTable};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -70,8 +70,8 @@ pub fn table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
         target: *target,
         address: BackendAddress::Local(LOCALHOST),
     };
-    let backends = targets.iter().enumerate().map(backend).collect();
-    let ports = BTreeMap::from([((Protocol::Tcp, published), backends)]);
+    let backends: Backends = targets.iter().enumerate().map(backend).collect();
+    let ports = BTreeMap::from([((Protocol::Tcp, published), backends)]).into();
     Arc::new(RouteTable { ports, ..RouteTable::default() })
 }
 
@@ -169,7 +169,7 @@ async fn proxy_protocol_sends_client_address_to_replica() {
         let port = free_port().await;
         let mut routes = (*table(port, &[replica("a").await])).clone();
         let options = PortOptions { proxy_protocol: Some(ProxyProtocol::V1), ..PortOptions::default() };
-        routes.options = BTreeMap::from([((Protocol::Tcp, port), options)]);
+        routes.options = BTreeMap::from([((Protocol::Tcp, port), options)]).into();
         let mut mesh = Mesh::start_on(bind);
         mesh.plane.apply(1, Arc::new(routes));
         assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -324,7 +324,8 @@ async fn udp_flow_keeps_its_replica_and_replies_from_requested_address() {
         let (mut table, all) = ((*udp_table(port, &[a, b])).clone(), udp_table(port, &[a, b]));
         let routed = all.ports[&(Protocol::Udp, port)].iter().filter(|backend| routed.contains(&backend.target));
         table.ports.insert((Protocol::Udp, port), routed.cloned().collect());
-        table.local_targets.retain(|(task, _), _| Some(task.as_u128()) != stopped_task);
+        let targets = table.local_targets.into_iter();
+        table.local_targets = targets.filter(|((task, _), _)| Some(task.as_u128()) != stopped_task).collect();
         Arc::new(table)
     };
     mesh.plane.apply(2, table(&[b], None));
@@ -386,7 +387,7 @@ async fn tunnel_connects_only_to_published_targets() {
     let task = TaskId::from_u128(u128::from_be_bytes(*b"a published task"));
     let routing = RoutingState::new();
     let local = BTreeMap::from([((task, (Protocol::Tcp, published)), SocketAddr::new(LOCALHOST, published))]);
-    drop(routing.replace_table(Arc::new(RouteTable { local_targets: local, ..RouteTable::default() })));
+    drop(routing.replace_table(Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })));
 
     let valid_header = tunnel::encode_header(TunnelKind::Connection, task, published);
     assert_eq!(tunnel_response(&routing, &valid_header[1..]).await, b"\0published:", "a valid request");

@@ -182,7 +182,7 @@ mod tests {
         let published = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let routing = RoutingState::new();
         let local = BTreeMap::from([((task, (Protocol::Tcp, target)), published.local_addr().unwrap())]);
-        drop(routing.replace_table(Arc::new(RouteTable { local_targets: local, ..RouteTable::default() })));
+        drop(routing.replace_table(Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })));
         let (mut peer, server_side) = tokio::io::duplex(1024);
         let (recv, send) = tokio::io::split(server_side);
         let client = async {
@@ -213,7 +213,7 @@ mod tests {
         let published = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let (routing, task, stop) = (RoutingState::new(), TaskId::from_u128(7), CancellationToken::new());
         let local = BTreeMap::from([((task, (Protocol::Tcp, 80)), published.local_addr().unwrap())]);
-        drop(routing.replace_table(Arc::new(RouteTable { local_targets: local, ..RouteTable::default() })));
+        drop(routing.replace_table(Arc::new(RouteTable { local_targets: local.into(), ..RouteTable::default() })));
         let (mut peer, server_side) = tokio::io::duplex(1024);
         let (recv, send) = tokio::io::split(server_side);
         let served = tokio::spawn(serve(routing, stop.clone(), TunnelKind::Connection, send, recv));

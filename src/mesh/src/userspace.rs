@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -58,7 +58,8 @@ pub struct UserspaceDataPlane {
     http_clients: TaskTracker,
     /// Cancelled to stop listening and to close HTTP connections between requests.
     closing: CancellationToken,
-    tables: mpsc::UnboundedSender<(u64, Arc<RouteTable>)>,
+    /// The latest table and its version. A table that is replaced before it is applied is skipped.
+    tables: watch::Sender<(u64, Arc<RouteTable>)>,
     drains: mpsc::UnboundedSender<TaskId>,
     connection_permits: Arc<Semaphore>,
     stop: CancellationToken,
@@ -85,7 +86,7 @@ impl UserspaceDataPlane {
         kernel_forwards_ranges: bool,
     ) -> Self {
         let routing = RoutingState::new();
-        let (tables, table_queue) = mpsc::unbounded_channel();
+        let (tables, latest_table) = watch::channel((0, Arc::default()));
         let (drains, drain_queue) = mpsc::unbounded_channel();
         let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let context = Arc::new(ProxyContext {
@@ -109,7 +110,7 @@ impl UserspaceDataPlane {
             open: BTreeMap::new(),
             blocked: BTreeMap::new(),
         };
-        tokio::spawn(listeners.run(table_queue));
+        tokio::spawn(listeners.run(latest_table));
         tokio::spawn(watch_drains(routing.clone(), drain_queue, events, stop.clone()));
         Self { routing, http_clients, closing, tables, drains, connection_permits, stop }
     }
@@ -122,8 +123,7 @@ impl UserspaceDataPlane {
 
 impl DataPlane for UserspaceDataPlane {
     fn apply(&self, version: u64, table: Arc<RouteTable>) {
-        // Sending fails only after shutdown, when no caller waits for the result.
-        let _ = self.tables.send((version, table));
+        self.tables.send_replace((version, table));
     }
 
     fn await_drained(&self, task: TaskId, _deregistered_everywhere: bool) {
@@ -236,7 +236,7 @@ async fn wait_until_applied(oldest: Option<&mut PendingTable>) {
 }
 
 impl Listeners {
-    async fn run(mut self, mut tables: mpsc::UnboundedReceiver<(u64, Arc<RouteTable>)>) {
+    async fn run(mut self, mut tables: watch::Receiver<(u64, Arc<RouteTable>)>) {
         let mut rebind = Instant::now() + REBIND_INTERVAL;
         // Each table stays in this queue until all connections that were routed with earlier tables
         // have connected.
@@ -244,12 +244,9 @@ impl Listeners {
         loop {
             let next = tokio::select! {
                 () = self.stop.cancelled() => return,
-                next = tables.recv() => {
-                    let Some(mut next) = next else { return };
-                    while let Ok(newer) = tables.try_recv() {
-                        next = newer;
-                    }
-                    Some(next)
+                changed = tables.changed() => {
+                    let Ok(()) = changed else { return };
+                    Some(tables.borrow_and_update().clone())
                 }
                 () = wait_until_applied(pending.front_mut()) => {
                     let version = pending.pop_front().map_or(0, |pending| pending.version);

@@ -276,6 +276,11 @@ impl Daemon {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let mut withdrawn = BTreeSet::<Ipv4Addr>::new();
         for change in changes {
+            match change {
+                Change::Backend { virtual_ip, .. } => self.router.record_backends(virtual_ip, &table),
+                Change::NameAddress { address, is_present: false, .. } => _ = withdrawn.insert(address),
+                _ => {}
+            }
             match table.apply(change) {
                 Change::Name(name, previous) => {
                     let current: BTreeSet<_> = table.names.get(&name).into_iter().flatten().collect();

@@ -1,6 +1,7 @@
 //! The network table, which holds everything that one node's router and DNS server need.
 //!
-//! The core sends [`Change`]s, so the cost of an update does not depend on the size of the table.
+//! The core sends [`Change`]s, so the cost of an update does not depend on the size of the table,
+//! or on the number of a service's tasks.
 
 use ipnet::Ipv4Net;
 use peer_model::ids::{NodeId, ObjectId, TaskId};
@@ -23,7 +24,8 @@ pub struct NetworkTable {
     /// The addresses and blocks in use on those networks and on the ingress network. The longest
     /// matching prefix applies.
     pub addresses: BTreeMap<Ipv4Net, Address>,
-    /// The DNS names on those networks. A name with no address exists, but has no ready task.
+    /// The DNS names on those networks, each with its sorted addresses. A name with no address
+    /// exists, but has no ready task.
     pub names: BTreeMap<Name, Vec<Ipv4Addr>>,
 }
 
@@ -134,6 +136,24 @@ pub enum Change {
     Address(Ipv4Net, Option<Address>),
     /// Changes [`NetworkTable::names`].
     Name(Name, Option<Vec<Ipv4Addr>>),
+    /// Adds or removes one backend of an existing virtual IP.
+    Backend {
+        /// The virtual IP.
+        virtual_ip: Ipv4Addr,
+        /// The task's address.
+        backend: Ipv4Addr,
+        /// False if the backend is removed.
+        is_present: bool,
+    },
+    /// Adds or removes one address of an existing name.
+    NameAddress {
+        /// The name.
+        name: Name,
+        /// The address that the name resolves to.
+        address: Ipv4Addr,
+        /// False if the address is removed.
+        is_present: bool,
+    },
 }
 
 impl NetworkTable {
@@ -145,6 +165,16 @@ impl NetworkTable {
                 None => map.remove(key),
             }
         }
+        /// Returns whether `address` was present before.
+        fn set_member(sorted: &mut Vec<Ipv4Addr>, address: Ipv4Addr, is_present: bool) -> bool {
+            let position = sorted.binary_search(&address);
+            match position {
+                Ok(index) if !is_present => _ = sorted.remove(index),
+                Err(index) if is_present => sorted.insert(index, address),
+                _ => {}
+            }
+            position.is_ok()
+        }
         match change {
             Change::Transport(transport) => Change::Transport(std::mem::replace(&mut self.transport, transport)),
             Change::Ingress(ingress) => Change::Ingress(std::mem::replace(&mut self.ingress, ingress)),
@@ -154,6 +184,19 @@ impl NetworkTable {
             Change::Name(name, addresses) => {
                 let previous = set(&mut self.names, &name, addresses);
                 Change::Name(name, previous)
+            }
+            Change::Backend { virtual_ip, backend, mut is_present } => {
+                if let Some(Address { target: Target::Virtual(backends), .. }) =
+                    self.addresses.get_mut(&Ipv4Net::from(virtual_ip))
+                {
+                    is_present = set_member(backends, backend, is_present);
+                }
+                Change::Backend { virtual_ip, backend, is_present }
+            }
+            Change::NameAddress { name, address, is_present } => {
+                let is_present =
+                    self.names.get_mut(&name).map_or(is_present, |all| set_member(all, address, is_present));
+                Change::NameAddress { name, address, is_present }
             }
         }
     }

@@ -2,14 +2,15 @@
 
 use crate::builder::{ServiceInput, TableBuilder, TaskInput};
 use crate::dns::{Answer, QueryType, answer};
-use crate::table::{DnsClient, NetworkTable, Target};
+use crate::table::{Change, DnsClient, Name, NetworkTable, Target};
 use crate::testing::{node_id, task};
 use ipnet::Ipv4Net;
-use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::ids::{ObjectId, ServiceId, TaskId};
 use peer_model::network::{Addresses, Subnet};
 use peer_model::node::Liveness;
 use peer_model::task::{DesiredState, Task};
 use peer_model::time::WallTime;
+use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -46,7 +47,7 @@ fn subnet(network: u8, name: &str) -> (ObjectId, Subnet) {
 }
 
 /// A replica with the address `ip(network, host)`.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 struct Replica {
     host: u8,
     desired: DesiredState,
@@ -82,28 +83,36 @@ fn set_service(
     has_vip: bool,
     replicas: &[Replica],
 ) {
-    let on_network = |host| Addresses::from([(id(network), ip(network, host))]);
-    let record = |r: &Replica| Task {
-        desired: r.desired,
-        created: WallTime(r.created),
-        addresses: on_network(r.host),
-        ..task(r.host.into())
+    for host in 0..VIRTUAL_IP {
+        set_task(builder, service, network, names[0], host, replicas.iter().find(|replica| replica.host == host));
+    }
+    let virtual_ips = Addresses::from([(id(network), ip(network, VIRTUAL_IP))]);
+    let names = BTreeMap::from([(id(network), names.to_vec())]);
+    let input = ServiceInput { names, virtual_ips: has_vip.then_some(&virtual_ips) };
+    builder.update_service(ServiceId::from_u128(service), &input);
+    builder.merge_claims();
+}
+
+fn set_task(builder: &mut TableBuilder, service: u128, network: u8, name: &str, host: u8, replica: Option<&Replica>) {
+    let (service, task_id) = (ServiceId::from_u128(service), TaskId::from_u128(host.into()));
+    let Some(replica) = replica else { return builder.update_task(service, task_id, None) };
+    let task = Task {
+        desired: replica.desired,
+        created: WallTime(replica.created),
+        addresses: Addresses::from([(id(network), ip(network, host))]),
+        ..task(host.into())
     };
-    let tasks: Vec<Task> = replicas.iter().map(record).collect();
-    let tasks = tasks.iter().zip(replicas).map(|(task, replica)| TaskInput {
-        task,
-        node: node_id(if replica.host == CLIENT { 1 } else { 2 }),
-        name: format!("{}.{}.x", names[0], replica.host),
-        hostname: Some(format!("{}-host", names[0])),
+    let input = TaskInput {
+        task: &task,
+        node: node_id(if host == CLIENT { 1 } else { 2 }),
+        name: format!("{name}.{host}.x"),
+        hostname: Some(format!("{name}-host")),
         is_routable: replica.is_routable,
         awaits_ports: replica.awaits_ports,
         liveness: replica.liveness,
         dns: DnsClient { networks: vec![id(network)], forwards: true },
-    });
-    let virtual_ips = on_network(VIRTUAL_IP);
-    let names = BTreeMap::from([(id(network), names.to_vec())]);
-    let input = ServiceInput { names, virtual_ips: has_vip.then_some(&virtual_ips), tasks: tasks.collect() };
-    builder.update_service(ServiceId::from_u128(service), &input);
+    };
+    builder.update_task(service, task_id, Some(&input));
 }
 
 fn query<'a>(builder: &'a TableBuilder, name: &str, query_type: QueryType) -> Answer<'a> {
@@ -208,6 +217,7 @@ fn shared_alias_lists_both_services_and_changes_reproduce_the_table() {
     set_service(&mut builder, 2, FRONT, &["green", "web"], false, &[ready(11)]);
     assert_eq!(resolve(&builder, "web"), [10, 11]);
     builder.update_service(ServiceId::from_u128(1), &ServiceInput::default());
+    builder.merge_claims();
     assert_eq!(resolve(&builder, "web"), [11]);
 
     let mut replica = NetworkTable::default();
@@ -215,4 +225,67 @@ fn shared_alias_lists_both_services_and_changes_reproduce_the_table() {
     assert_eq!(replica.changes_to(builder.table()), []);
     set_service(&mut builder, 2, FRONT, &["green", "web"], false, &[ready(11)]);
     assert_eq!(builder.take_changes(), []);
+}
+
+#[test]
+fn stopping_one_task_changes_no_whole_list() {
+    let mut builder = builder();
+    set_service(&mut builder, 1, FRONT, &["web"], true, &(10..90).map(ready).collect::<Vec<_>>());
+    builder.take_changes();
+    let stopping = Replica { desired: DesiredState::Shutdown, is_routable: false, ..ready(20) };
+    set_task(&mut builder, 1, FRONT, "web", 20, Some(&stopping));
+    let (name, address) = (|text| Name::new(id(FRONT), text), ip(FRONT, 20));
+    let expected = [
+        Change::Backend { virtual_ip: ip(FRONT, VIRTUAL_IP), backend: address, is_present: false },
+        Change::NameAddress { name: name("tasks.web"), address, is_present: false },
+        Change::NameAddress { name: name("web-host"), address, is_present: false },
+        Change::Name(name("web.20.x"), None),
+    ];
+    assert_eq!(builder.take_changes(), expected);
+}
+
+fn any_replica() -> impl Strategy<Value = Replica> {
+    let liveness = prop::sample::select(vec![Liveness::Alive, Liveness::Suspect, Liveness::Away]);
+    (10..15u8, 0..3u8, 1..4u64, liveness).prop_map(|(host, state, created, liveness)| Replica {
+        is_routable: state == 0,
+        awaits_ports: state == 1,
+        created,
+        liveness,
+        ..ready(host)
+    })
+}
+
+/// Computes the backends of the virtual IP and the addresses of `tasks.NAME` from scratch.
+fn expected_lists(replicas: &[Replica]) -> (Vec<u8>, Vec<u8>) {
+    let ready = || replicas.iter().filter(|replica| replica.is_routable);
+    let (best, oldest) = (ready().map(|r| r.liveness).min(), ready().map(|r| r.created).min());
+    let are_all_suspect = ready().all(|r| r.liveness == Liveness::Suspect);
+    let is_listed = |r: &&Replica| match r.is_routable {
+        true => r.liveness != Liveness::Suspect || are_all_suspect,
+        false => r.awaits_ports && oldest.is_none_or(|oldest| r.created <= oldest),
+    };
+    let backends = ready().filter(|r| Some(r.liveness) == best).map(|r| r.host).collect();
+    (backends, replicas.iter().filter(is_listed).map(|r| r.host).collect())
+}
+
+proptest! {
+    #[test]
+    fn task_updates_give_the_same_table_as_a_fresh_builder(
+        batches in prop::collection::vec(prop::collection::vec((any_replica(), prop::bool::weighted(0.8)), 1..4), 1..12),
+    ) {
+        let (mut incremental, mut replicas, mut copy) = (builder(), BTreeMap::new(), NetworkTable::default());
+        set_service(&mut incremental, 1, FRONT, &["web"], true, &[]);
+        for batch in batches {
+            for (replica, is_present) in batch {
+                replicas.remove(&replica.host);
+                replicas.extend(is_present.then_some((replica.host, replica)));
+                set_task(&mut incremental, 1, FRONT, "web", replica.host, replicas.get(&replica.host));
+            }
+            incremental.take_changes().into_iter().for_each(|change| drop(copy.apply(change)));
+            let (mut fresh, all) = (builder(), replicas.values().copied().collect::<Vec<_>>());
+            set_service(&mut fresh, 1, FRONT, &["web"], true, &all);
+            prop_assert_eq!(&copy, fresh.table());
+            prop_assert_eq!((backends(&incremental), resolve(&incremental, "tasks.web")), expected_lists(&all));
+        }
+    }
 }

@@ -11,12 +11,18 @@
 //!
 //! This crate does not open sockets, apply tables or track which nodes have applied them.
 
+mod backends;
+
+pub use backends::Backends;
+
+use imbl::{OrdMap, OrdSet};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::network::Ipv4Net;
 use peer_model::node::Liveness;
 use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort, group_ports, probed_ports};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
@@ -25,31 +31,34 @@ use std::sync::Arc;
 pub type Port = (Protocol, u16);
 
 /// The routing state of one node: the backends of each published port, and the local targets.
+///
+/// The parts that grow with the number of tasks or services are persistent maps. A clone shares
+/// them, so publishing a table after a small change copies only that change.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RouteTable {
     /// The backends of every published port, in a deterministic order. A port with no routable
     /// replica has an empty list: it stays open, and clients wait.
-    pub ports: BTreeMap<Port, Arc<[Backend]>>,
+    pub ports: OrdMap<Port, Backends>,
     /// The last port of each key of `ports` that starts a range. All other fields represent a range
     /// by its first port. See [`peer_model::spec::PortGroup`].
     pub ranges: BTreeMap<Port, u16>,
     /// The published target ports of all local replicas, including deregistered replicas whose
     /// connections are draining. The agent connects tunnels from other nodes only to these
     /// addresses.
-    pub local_targets: BTreeMap<(TaskId, Port), SocketAddr>,
+    pub local_targets: OrdMap<(TaskId, Port), SocketAddr>,
     /// Local targets that are no longer published but whose containers still run. Existing
     /// connections to them may continue.
-    pub draining_targets: BTreeMap<(TaskId, Port), SocketAddr>,
+    pub draining_targets: OrdMap<(TaskId, Port), SocketAddr>,
     /// Ports whose backends are all on nodes that are restarting their agent ([`Liveness::Away`]).
     /// Connections to those backends are closed after each request.
-    pub no_keep_alive: BTreeSet<Port>,
+    pub no_keep_alive: OrdSet<Port>,
     /// Options of the ports that do not use the defaults.
-    pub options: BTreeMap<Port, PortOptions>,
+    pub options: OrdMap<Port, PortOptions>,
     /// The ingress addresses and target ports of the local replicas. Each forwards to one address in
     /// `local_targets`.
-    pub ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
+    pub ingress_targets: OrdMap<(Protocol, SocketAddrV4), SocketAddr>,
     /// The last port of each key of `ingress_targets` that starts a range.
-    pub ingress_ranges: BTreeMap<(Protocol, SocketAddrV4), u16>,
+    pub ingress_ranges: OrdMap<(Protocol, SocketAddrV4), u16>,
     /// The other members that are considered down.
     pub down_nodes: Arc<BTreeSet<NodeId>>,
     /// The addresses of the other nodes with which this node exchanges connections to published ports
@@ -97,7 +106,7 @@ impl RouteTable {
 
     /// Returns true if a connection to this backend of `port` may stay open between requests.
     pub fn allows_keep_alive(&self, port: Port, task: TaskId, target: u16) -> bool {
-        let has_backend = |backends: &Arc<[Backend]>| backends.iter().any(|b| (b.task, b.target) == (task, target));
+        let has_backend = |backends: &Backends| backends.get(task).is_some_and(|backend| backend.target == target);
         self.ports.get(&port).is_some_and(has_backend) && !self.no_keep_alive.contains(&port)
     }
 }
@@ -116,7 +125,7 @@ pub struct Backend {
 }
 
 /// How the local node connects to a backend.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackendAddress {
     /// The container is on this node and has this IP address.
     Local(IpAddr),
@@ -166,8 +175,8 @@ pub fn open_ports(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> O
 
 /// Maintains a node's [`RouteTable`] incrementally.
 ///
-/// An update recomputes only the routes of one service. The resulting table does not depend on the
-/// order in which services are updated.
+/// An update recomputes only the routes of one task or one service. The resulting table does not
+/// depend on the order of the updates.
 #[derive(Debug)]
 pub struct Router {
     me: NodeId,
@@ -178,6 +187,9 @@ pub struct Router {
     /// The last port of each range in `publishers`.
     ranges: BTreeMap<(Port, (WallTime, ServiceId)), u16>,
     conflicts: PortConflicts,
+    /// The local address behind each ingress target, and the end of its range, by task and published
+    /// port. A stopping task can have the same ingress address as another task.
+    ingress_claims: BTreeMap<(IngressTarget, TaskId, u16), (SocketAddr, Option<u16>)>,
     table: Arc<RouteTable>,
 }
 
@@ -195,17 +207,92 @@ pub struct ServicePorts<'a> {
     pub options: BTreeMap<Port, PortOptions>,
 }
 
+type IngressTarget = (Protocol, SocketAddrV4);
+
 /// The part of the route table that one service contributes.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 struct ServiceRoutes {
+    layout: PortLayout,
+    /// The endpoints that can be a backend or a local target.
+    endpoints: BTreeMap<TaskId, Box<Endpoint>>,
+    /// The ready backends of each port, by the liveness of their nodes. No entry is empty.
+    backends: BTreeMap<(Port, Liveness), Backends>,
+}
+
+/// The routed ports of one service.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PortLayout {
     created: WallTime,
-    ports: BTreeMap<Port, Vec<(Liveness, Backend)>>,
-    ranges: BTreeMap<Port, u16>,
-    /// Options of the ports that do not use the defaults.
-    options: BTreeMap<Port, PortOptions>,
-    local_targets: BTreeMap<(TaskId, Port), SocketAddr>,
-    ingress_targets: BTreeMap<(Protocol, SocketAddrV4), SocketAddr>,
-    ingress_ranges: BTreeMap<(Protocol, SocketAddrV4), u16>,
+    ports: BTreeMap<Port, RoutedPort>,
+}
+
+/// A single published port, or a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct RoutedPort {
+    target: u16,
+    /// The last port, if this is a range.
+    last: Option<u16>,
+    is_probed: bool,
+    options: PortOptions,
+}
+
+impl PortLayout {
+    fn new(published: &ServicePorts<'_>) -> Self {
+        let options =
+            |port: &PublishedPort| published.options.get(&(port.protocol, port.published)).copied().unwrap_or_default();
+        let probed = probed_ports(published.ports);
+        let mut ports = BTreeMap::new();
+        for group in group_ports(published.ports, |port| options(port) != PortOptions::default()) {
+            let (port, last) = (group.first, group.last);
+            if is_routed(port) {
+                let is_probed = port.protocol == Protocol::Tcp && probed.contains(&port.target);
+                let routed = RoutedPort { target: port.target, last, is_probed, options: options(port) };
+                ports.insert((port.protocol, port.published), routed);
+            }
+        }
+        if ports.is_empty() { Self::default() } else { Self { created: published.created, ports } }
+    }
+
+    /// Iterates over the first and the last port of each range.
+    fn ranges(&self) -> impl Iterator<Item = (Port, u16)> {
+        self.ports.iter().filter_map(|(port, routed)| Some((*port, routed.last?)))
+    }
+}
+
+impl ServiceRoutes {
+    /// Routes `port` to the backends on the nodes with the best liveness.
+    fn route_port(&self, port: Port, table: &mut RouteTable) {
+        let best = self.backends.range((port, Liveness::Alive)..=(port, Liveness::Down)).next();
+        table.ports.insert(port, best.map(|(_, backends)| backends.clone()).unwrap_or_default());
+        if best.is_some_and(|((_, liveness), _)| *liveness == Liveness::Away) {
+            table.no_keep_alive.insert(port);
+        } else {
+            table.no_keep_alive.remove(&port);
+        }
+    }
+}
+
+impl Endpoint {
+    fn is_unused(&self) -> bool {
+        !self.routable && self.local_ip.is_none() && self.open_ports.as_ref().is_none_or(BTreeSet::is_empty)
+    }
+
+    fn backend(&self, port: &RoutedPort, me: NodeId) -> Option<(Liveness, Backend)> {
+        let open_ports = self.open_ports.as_ref().filter(|_| port.is_probed);
+        let is_ready = open_ports.map_or(self.routable, |open| open.contains(&port.target));
+        let address = match self.node == me {
+            // A local container without an address has just stopped and is unreachable.
+            true => BackendAddress::Local(self.local_ip?),
+            false => BackendAddress::Remote { agent: self.node_addr, ingress_ip: self.ingress_ip },
+        };
+        is_ready.then_some((self.liveness, Backend { task: self.task, node: self.node, target: port.target, address }))
+    }
+
+    /// Returns the container's address and the ingress address that leads to it, if the task is local.
+    fn local_target(&self, port: &RoutedPort, me: NodeId) -> Option<(SocketAddr, Option<SocketAddrV4>)> {
+        let ip = self.local_ip.filter(|_| self.node == me)?;
+        Some((SocketAddr::new(ip, port.target), self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target))))
+    }
 }
 
 impl Router {
@@ -217,6 +304,7 @@ impl Router {
             publishers: BTreeMap::new(),
             ranges: BTreeMap::new(),
             conflicts: BTreeMap::new(),
+            ingress_claims: BTreeMap::new(),
             table: Arc::default(),
         }
     }
@@ -231,57 +319,124 @@ impl Router {
         &self.conflicts
     }
 
-    /// Replaces the ports and endpoints of `service`. Returns true if the table changed.
+    /// Returns true if `service` has a routed port. The tasks of other services need no updates.
+    pub fn has_ports(&self, service: ServiceId) -> bool {
+        self.service_routes.contains_key(&service)
+    }
+
+    /// Replaces the ports and endpoints of `service`. Returns true if the table may have changed.
     pub fn update(
         &mut self,
         service: ServiceId,
         published: &ServicePorts<'_>,
         endpoints: impl Iterator<Item = Endpoint>,
     ) -> bool {
-        let routes = self.compute_service_routes(published, endpoints);
-        if self.service_routes.get(&service).map_or(routes.ports.is_empty(), |old| *old == routes) {
-            return false;
+        let (layout, old) = (PortLayout::new(published), self.service_routes.get(&service));
+        let layout_changed = old.map_or(!layout.ports.is_empty(), |old| old.layout != layout);
+        let mut removed: BTreeSet<TaskId> = old.iter().flat_map(|old| old.endpoints.keys()).copied().collect();
+        if layout_changed {
+            for task in std::mem::take(&mut removed) {
+                self.update_task(service, task, None);
+            }
+            self.replace_layout(service, layout);
         }
-        let old = self.service_routes.remove(&service).unwrap_or_default();
-        let mut table = RouteTable::clone(&self.table);
-        table.local_targets.retain(|target, _| !old.local_targets.contains_key(target));
-        table.draining_targets.extend(old.local_targets.iter().map(|(target, addr)| (*target, *addr)));
-        table.draining_targets.retain(|target, _| !routes.local_targets.contains_key(target));
-        table.local_targets.extend(routes.local_targets.iter().map(|(target, addr)| (*target, *addr)));
-        table.ingress_targets.retain(|key, addr| old.ingress_targets.get(key) != Some(addr));
-        table.ingress_targets.extend(routes.ingress_targets.iter().map(|(key, addr)| (*key, *addr)));
-        table.ingress_ranges.retain(|key, _| !old.ingress_ranges.contains_key(key));
-        table.ingress_ranges.extend(&routes.ingress_ranges);
-        self.ranges.retain(|(_, (_, publisher)), _| *publisher != service);
-        self.ranges.extend(routes.ranges.iter().map(|(port, last)| ((*port, (routes.created, service)), *last)));
+        let mut changed = layout_changed;
+        for endpoint in endpoints {
+            removed.remove(&endpoint.task);
+            changed |= self.update_task(service, endpoint.task, Some(endpoint));
+        }
+        for task in removed {
+            changed |= self.update_task(service, task, None);
+        }
+        changed
+    }
+
+    /// Replaces or removes one endpoint of `service`. Returns true if the table may have changed.
+    pub fn update_task(&mut self, service: ServiceId, task: TaskId, endpoint: Option<Endpoint>) -> bool {
+        let Some(routes) = self.service_routes.get_mut(&service) else { return false };
+        let new = endpoint.filter(|endpoint| !endpoint.is_unused());
+        let old = match &new {
+            Some(new) => routes.endpoints.insert(task, Box::new(new.clone())),
+            None => routes.endpoints.remove(&task),
+        };
+        let (both, mut changed) = ([old.as_deref(), new.as_ref()], false);
+        for (port, routed) in &routes.layout.ports {
+            let [before, after] = both.map(|endpoint| endpoint?.backend(routed, self.me));
+            if before != after {
+                if let Some((liveness, _)) = before
+                    && let Entry::Occupied(mut backends) = routes.backends.entry((*port, liveness))
+                {
+                    backends.get_mut().remove(task);
+                    if backends.get().is_empty() {
+                        backends.remove();
+                    }
+                }
+                if let Some((liveness, backend)) = after {
+                    routes.backends.entry((*port, liveness)).or_default().insert(backend);
+                }
+                if !self.conflicts.contains_key(&(*port, service)) {
+                    routes.route_port(*port, Arc::make_mut(&mut self.table));
+                    changed = true;
+                }
+            }
+            let [before, after] = both.map(|endpoint| endpoint?.local_target(routed, self.me));
+            if before == after {
+                continue;
+            }
+            changed = true;
+            let (table, key) = (Arc::make_mut(&mut self.table), (task, (port.0, routed.target)));
+            if let Some((addr, ingress)) = before {
+                table.local_targets.remove(&key);
+                table.draining_targets.insert(key, addr);
+                ingress.into_iter().for_each(|from| _ = self.ingress_claims.remove(&((port.0, from), task, port.1)));
+            }
+            if let Some((addr, ingress)) = after {
+                table.draining_targets.remove(&key);
+                table.local_targets.insert(key, addr);
+                self.ingress_claims.extend(ingress.map(|from| (((port.0, from), task, port.1), (addr, routed.last))));
+            }
+            for target in [before, after].into_iter().filter_map(|local| Some((port.0, local?.1?))) {
+                table.ingress_targets.remove(&target);
+                table.ingress_ranges.remove(&target);
+                let claims = self.ingress_claims.range((target, TaskId::from_u128(0), 0)..);
+                for (_, (addr, last)) in claims.take_while(|((other, ..), _)| *other == target) {
+                    table.ingress_targets.insert(target, *addr);
+                    table.ingress_ranges.extend(last.map(|last| (target, last)));
+                }
+            }
+        }
+        changed
+    }
+
+    /// Replaces the ports of a service that has no endpoints.
+    fn replace_layout(&mut self, service: ServiceId, new: PortLayout) {
+        let old = self.service_routes.remove(&service).unwrap_or_default().layout;
         for port in old.ports.keys() {
+            self.ranges.remove(&(*port, (old.created, service)));
             if let Some(publishers) = self.publishers.get_mut(port) {
                 publishers.remove(&(old.created, service));
             }
         }
-        for port in routes.ports.keys() {
-            self.publishers.entry(*port).or_default().insert((routes.created, service));
+        self.ranges.extend(new.ranges().map(|(port, last)| ((port, (new.created, service)), last)));
+        for port in new.ports.keys() {
+            self.publishers.entry(*port).or_default().insert((new.created, service));
         }
-        let mut ports: BTreeSet<Port> = old.ports.keys().chain(routes.ports.keys()).copied().collect();
-        if old.created != routes.created || old.ranges != routes.ranges || old.ports.keys().ne(routes.ports.keys()) {
-            // Conflicts with ranges involve other keys than this service's own.
-            ports.extend(self.ranges.keys().map(|(port, _)| *port));
-            for (first, last) in old.ranges.iter().chain(&routes.ranges) {
-                ports.extend(self.publishers.range(*first..=(first.0, *last)).map(|(port, _)| *port));
-            }
+        let mut ports: BTreeSet<Port> = old.ports.keys().chain(new.ports.keys()).copied().collect();
+        // Conflicts with ranges involve other keys than this service's own.
+        ports.extend(self.ranges.keys().map(|(port, _)| *port));
+        for (first, last) in old.ranges().chain(new.ranges()) {
+            ports.extend(self.publishers.range(first..=(first.0, last)).map(|(port, _)| *port));
         }
-        if !routes.ports.is_empty() {
-            self.service_routes.insert(service, routes);
+        if !new.ports.is_empty() {
+            self.service_routes.insert(service, ServiceRoutes { layout: new, ..ServiceRoutes::default() });
         }
-        for port in ports {
-            self.assign_port(port, &mut table);
-        }
-        self.replace_table(table)
+        ports.into_iter().for_each(|port| self.assign_port(port));
     }
 
     /// Routes `port` to the oldest service that publishes it, and records conflicts with the
     /// others. A range is not routed at all if an older service publishes one of its ports.
-    fn assign_port(&mut self, port: Port, table: &mut RouteTable) {
+    fn assign_port(&mut self, port: Port) {
+        let table = Arc::make_mut(&mut self.table);
         table.ports.remove(&port);
         table.ranges.remove(&port);
         table.options.remove(&port);
@@ -294,19 +449,16 @@ impl Router {
         };
         self.conflicts.extend(publishers.map(|other| ((port, other), owner)));
         let Some(routes) = self.service_routes.get(&owner) else { return };
-        let last = routes.ranges.get(&port).copied();
+        let Some(&RoutedPort { last, options, .. }) = routes.layout.ports.get(&port) else { return };
         let oldest = self.oldest_publisher(port, last.unwrap_or(port.1));
         if let Some(oldest) = oldest.filter(|oldest| *oldest != owner) {
             self.conflicts.insert((port, owner), oldest);
             return;
         }
+        let table = Arc::make_mut(&mut self.table);
         table.ranges.extend(last.map(|last| (port, last)));
-        let backends = routes.ports.get(&port).cloned().unwrap_or_default();
-        if backends.iter().map(|(liveness, _)| *liveness).min() == Some(Liveness::Away) {
-            table.no_keep_alive.insert(port);
-        }
-        table.ports.insert(port, healthiest_backends(backends).into());
-        table.options.extend(routes.options.get(&port).map(|options| (port, *options)));
+        table.options.extend((options != PortOptions::default()).then_some((port, options)));
+        routes.route_port(port, table);
     }
 
     /// Returns the oldest service that publishes any port from `first` to `last`.
@@ -316,86 +468,37 @@ impl Router {
         inside.chain(covering.map(|((_, publisher), _)| publisher)).min().map(|(_, service)| *service)
     }
 
-    /// Removes the draining targets whose container no longer runs at the same address. `addresses`
-    /// lists this node's containers. Returns true if the table changed.
-    pub fn prune_draining_targets(&mut self, addresses: &BTreeMap<TaskId, IpAddr>) -> bool {
-        let still_running = |task: &TaskId, addr: &SocketAddr| addresses.get(task) == Some(&addr.ip());
-        if self.table.draining_targets.iter().all(|((task, _), addr)| still_running(task, addr)) {
-            return false;
+    /// Removes a task's draining targets, except for those at `address`, where its container now
+    /// runs. Returns true if the table changed.
+    pub fn prune_draining_targets(&mut self, task: TaskId, address: Option<IpAddr>) -> bool {
+        let targets = self.table.draining_targets.range((task, (Protocol::Tcp, 0))..);
+        let targets = targets.take_while(|((other, _), _)| *other == task);
+        let stale: Vec<_> = targets.filter(|(_, addr)| Some(addr.ip()) != address).map(|(key, _)| *key).collect();
+        for key in &stale {
+            Arc::make_mut(&mut self.table).draining_targets.remove(key);
         }
-        let mut table = RouteTable::clone(&self.table);
-        table.draining_targets.retain(|(task, _), addr| still_running(task, addr));
-        self.replace_table(table)
-    }
-
-    fn replace_table(&mut self, table: RouteTable) -> bool {
-        let changed = table != *self.table;
-        if changed {
-            self.table = Arc::new(table);
-        }
-        changed
+        !stale.is_empty()
     }
 
     /// Sets [`RouteTable::subnets`]. Returns true if the table changed.
     pub fn set_subnets(&mut self, subnets: Subnets) -> bool {
-        self.table.subnets != subnets && self.replace_table(RouteTable { subnets, ..RouteTable::clone(&self.table) })
+        let changed = self.table.subnets != subnets;
+        Arc::make_mut(&mut self.table).subnets = subnets;
+        changed
     }
 
     /// Sets [`RouteTable::down_nodes`]. Returns true if the table changed.
     pub fn set_down_nodes(&mut self, nodes: BTreeSet<NodeId>) -> bool {
-        *self.table.down_nodes != nodes
-            && self.replace_table(RouteTable { down_nodes: Arc::new(nodes), ..RouteTable::clone(&self.table) })
+        let changed = *self.table.down_nodes != nodes;
+        Arc::make_mut(&mut self.table).down_nodes = Arc::new(nodes);
+        changed
     }
 
     /// Sets [`RouteTable::direct_peers`]. Returns true if the table changed.
     pub fn set_direct_peers(&mut self, peers: BTreeSet<Ipv4Addr>) -> bool {
-        *self.table.direct_peers != peers
-            && self.replace_table(RouteTable { direct_peers: Arc::new(peers), ..RouteTable::clone(&self.table) })
-    }
-
-    fn compute_service_routes(
-        &self,
-        published: &ServicePorts<'_>,
-        endpoints: impl Iterator<Item = Endpoint>,
-    ) -> ServiceRoutes {
-        let has_options = |port: &PublishedPort| {
-            published.options.get(&(port.protocol, port.published)).is_some_and(|set| *set != PortOptions::default())
-        };
-        let groups = group_ports(published.ports, has_options).into_iter().filter(|group| is_routed(group.first));
-        let routed: Vec<(&PublishedPort, Option<u16>)> = groups.map(|group| (group.first, group.last)).collect();
-        if routed.is_empty() {
-            return ServiceRoutes::default();
-        }
-        let ports: BTreeMap<Port, _> = routed.iter().map(|(p, _)| ((p.protocol, p.published), Vec::new())).collect();
-        let ranges = routed.iter().filter_map(|(p, last)| Some(((p.protocol, p.published), (*last)?))).collect();
-        let has_custom_options =
-            |(port, options): &(&Port, &PortOptions)| **options != PortOptions::default() && ports.contains_key(*port);
-        let options =
-            published.options.iter().filter(has_custom_options).map(|(port, options)| (*port, *options)).collect();
-        let mut routes =
-            ServiceRoutes { created: published.created, ports, ranges, options, ..ServiceRoutes::default() };
-        let probed = probed_ports(published.ports);
-        for endpoint in endpoints {
-            let local_ip = (endpoint.node == self.me).then_some(endpoint.local_ip).flatten();
-            for (port, last) in &routed {
-                if let Some(ip) = local_ip {
-                    let addr = SocketAddr::new(ip, port.target);
-                    routes.local_targets.insert((endpoint.task, (port.protocol, port.target)), addr);
-                    let ingress_addr = endpoint.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target));
-                    routes.ingress_targets.extend(ingress_addr.map(|from| ((port.protocol, from), addr)));
-                    routes.ingress_ranges.extend(ingress_addr.map(|from| (port.protocol, from)).zip(*last));
-                }
-                let is_probed = port.protocol == Protocol::Tcp && probed.contains(&port.target);
-                let open_ports = endpoint.open_ports.as_ref().filter(|_| is_probed);
-                let is_ready = open_ports.map_or(endpoint.routable, |open| open.contains(&port.target));
-                if let Some(address) = backend_address(&endpoint, self.me).filter(|_| is_ready) {
-                    let backend = Backend { task: endpoint.task, node: endpoint.node, target: port.target, address };
-                    let backends = routes.ports.entry((port.protocol, port.published)).or_default();
-                    backends.push((endpoint.liveness, backend));
-                }
-            }
-        }
-        routes
+        let changed = *self.table.direct_peers != peers;
+        Arc::make_mut(&mut self.table).direct_peers = Arc::new(peers);
+        changed
     }
 }
 
@@ -405,32 +508,19 @@ pub fn is_routed(port: &PublishedPort) -> bool {
     port.mode == PublishMode::Ingress && port.protocol != Protocol::Sctp && port.published != 0
 }
 
-fn backend_address(endpoint: &Endpoint, me: NodeId) -> Option<BackendAddress> {
-    if endpoint.node == me {
-        // A local container without an address has just stopped and is unreachable.
-        endpoint.local_ip.map(BackendAddress::Local)
-    } else {
-        Some(BackendAddress::Remote { agent: endpoint.node_addr, ingress_ip: endpoint.ingress_ip })
-    }
-}
-
-/// Returns the backends on the nodes with the best liveness, in a deterministic order.
-fn healthiest_backends(mut backends: Vec<(Liveness, Backend)>) -> Vec<Backend> {
-    let best_liveness = backends.iter().map(|(liveness, _)| *liveness).min();
-    backends.retain(|(liveness, _)| Some(*liveness) == best_liveness);
-    backends.sort_by_key(|(_, b)| (b.task, b.target));
-    backends.dedup();
-    backends.into_iter().map(|(_, backend)| backend).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use peer_model::record::{Hlc, RevisionId};
     use peer_model::task::{DesiredState, Slot};
     use peer_model::time::WallTime;
+    use proptest::prelude::*;
 
     const ME: NodeId = NodeId::from_u128(1);
+
+    fn map<K: Ord + Clone, V: Clone, const N: usize>(entries: [(K, V); N]) -> OrdMap<K, V> {
+        entries.into_iter().collect()
+    }
 
     fn node(n: u128) -> NodeId {
         NodeId::from_u128(n)
@@ -474,6 +564,54 @@ mod tests {
         table.ports[&(Protocol::Tcp, published)].iter().map(|b| b.task.as_u128()).collect()
     }
 
+    fn any_endpoint() -> impl Strategy<Value = Endpoint> {
+        let liveness = prop::sample::select(vec![Liveness::Alive, Liveness::Suspect, Liveness::Away]);
+        let open_ports = prop::option::of(prop::collection::btree_set(8080..8082u16, 0..3));
+        let addresses = (prop::option::of(0..2u8), prop::option::of(0..2u8));
+        (0..6u128, 1..3u128, liveness, any::<bool>(), open_ports, addresses).prop_map(
+            |(task, node, liveness, routable, open_ports, (local, ingress))| Endpoint {
+                liveness,
+                routable,
+                open_ports,
+                local_ip: local.map(|n| IpAddr::from([172, 17, n, task as u8])),
+                ingress_ip: ingress.map(|n| Ipv4Addr::new(10, 192, 0, n)),
+                ..endpoint(task, node)
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn task_updates_give_the_same_table_as_a_fresh_router(
+            steps in prop::collection::vec((any_endpoint(), prop::bool::weighted(0.8)), 1..40),
+        ) {
+            let ports = [port(80, 8080), port(81, 8080), port(82, 8081)];
+            let (mut router, mut endpoints) = (Router::new(ME), BTreeMap::new());
+            router.update(WEB, &service_ports(&ports), std::iter::empty());
+            for (endpoint, is_present) in steps {
+                let (task, before) = (endpoint.task, router.table().clone());
+                endpoints.remove(&task);
+                endpoints.extend(is_present.then_some((task, endpoint)));
+                let changed = router.update_task(WEB, task, endpoints.get(&task).cloned());
+                router.prune_draining_targets(task, None);
+                prop_assert!(changed || before == *router.table());
+                let all: Vec<Endpoint> = endpoints.values().cloned().collect();
+                prop_assert_eq!(&**router.table(), &table_for(&ports, &all));
+            }
+        }
+    }
+
+    #[test]
+    fn iteration_after_a_task_visits_every_backend_once() {
+        let table = build(&[endpoint(2, 2), endpoint(4, 2), endpoint(6, 2)]);
+        let after = |task: Option<u128>| -> Vec<u128> {
+            let backends = table.ports[&(Protocol::Tcp, 80)].iter_after(task.map(TaskId::from_u128));
+            backends.map(|backend| backend.task.as_u128()).collect()
+        };
+        assert_eq!([None, Some(2), Some(5)].map(after), [[2, 4, 6], [4, 6, 2], [6, 2, 4]]);
+        assert_eq!([Some(6), Some(u128::MAX)].map(after), [[2, 4, 6]; 2]);
+    }
+
     #[test]
     fn backend_order_is_independent_of_input_order() {
         let endpoints = [endpoint(3, 2), endpoint(1, 1), endpoint(2, 3)];
@@ -494,7 +632,7 @@ mod tests {
         let table = build(&[deregistered, endpoint(2, 2)]);
         assert_eq!(backend_tasks(&table, 80), [2]);
         let target = SocketAddr::from(([172, 17, 0, 1], 8080));
-        assert_eq!(table.local_targets, BTreeMap::from([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)]));
+        assert_eq!(table.local_targets, map([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)]));
     }
 
     /// The ingress address also works for a deregistered replica, because other nodes may still have
@@ -505,8 +643,8 @@ mod tests {
         let local_endpoint = Endpoint { routable: false, ingress_ip: Some(local_ip), ..endpoint(1, 1) };
         let table = build(&[local_endpoint, Endpoint { ingress_ip: Some(remote_ip), ..endpoint(2, 2) }]);
         let (from, to) = (SocketAddrV4::new(local_ip, 8080), SocketAddr::from(([172, 17, 0, 1], 8080)));
-        assert_eq!(table.ingress_targets, BTreeMap::from([((Protocol::Tcp, from), to)]));
-        let backends = &table.ports[&(Protocol::Tcp, 80)];
+        assert_eq!(table.ingress_targets, map([((Protocol::Tcp, from), to)]));
+        let backends: Vec<_> = table.ports[&(Protocol::Tcp, 80)].iter().collect();
         let agent = SocketAddr::from(([10, 0, 0, 2], 2377));
         assert_eq!(backends[0].address, BackendAddress::Remote { agent, ingress_ip: Some(remote_ip) });
     }
@@ -580,9 +718,9 @@ mod tests {
         assert_eq!(backend_tasks(table, 10_000), [1, 2]);
         assert_eq!(table.ranges, BTreeMap::from([((Protocol::Tcp, 10_000), 20_000)]));
         let ingress_target = (Protocol::Tcp, SocketAddrV4::new(ingress_ip, 10_000));
-        assert_eq!(table.ingress_ranges, BTreeMap::from([(ingress_target, 20_000)]));
+        assert_eq!(table.ingress_ranges, map([(ingress_target, 20_000)]));
         router.update(WEB, &ServicePorts::default(), std::iter::empty());
-        router.prune_draining_targets(&BTreeMap::new());
+        router.prune_draining_targets(TaskId::from_u128(1), None);
         assert_eq!(**router.table(), RouteTable::default());
     }
 
@@ -618,7 +756,7 @@ mod tests {
         assert!(router.update(WEB, &service_ports(&[port(90, 8080)]), tasks.iter().cloned()));
         assert_eq!(router.table().ports.keys().copied().collect::<Vec<_>>(), [(Protocol::Tcp, 90)]);
         assert!(router.update(WEB, &ServicePorts::default(), tasks.into_iter()));
-        assert!(router.prune_draining_targets(&BTreeMap::new()));
+        assert!(router.prune_draining_targets(TaskId::from_u128(1), None));
         assert_eq!(**router.table(), RouteTable::default());
         assert!(router.service_routes.is_empty() && router.publishers.is_empty());
     }
@@ -627,20 +765,18 @@ mod tests {
     #[test]
     fn unpublished_target_drains_while_its_container_runs() {
         let mut router = Router::new(ME);
-        let addresses = BTreeMap::from([(TaskId::from_u128(1), IpAddr::from([172, 17, 0, 1]))]);
         let target = ((TaskId::from_u128(1), (Protocol::Tcp, 8080)), SocketAddr::from(([172, 17, 0, 1], 8080)));
         router.update(WEB, &service_ports(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
         router.update(WEB, &service_ports(&[port(90, 9090)]), [endpoint(1, 1)].into_iter());
-        assert!(!router.prune_draining_targets(&addresses));
-        assert_eq!(router.table().draining_targets, BTreeMap::from([target]));
+        assert!(!router.prune_draining_targets(TaskId::from_u128(1), Some(IpAddr::from([172, 17, 0, 1]))));
+        assert_eq!(router.table().draining_targets, map([target]));
         assert!(!router.table().local_targets.contains_key(&target.0));
         router.update(WEB, &service_ports(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
-        assert_eq!(router.table().local_targets, BTreeMap::from([target]));
+        assert_eq!(router.table().local_targets, map([target]));
         assert!(!router.table().draining_targets.contains_key(&target.0), "the target is published again");
         router.update(WEB, &ServicePorts::default(), std::iter::empty());
         assert!(router.table().draining_targets.contains_key(&target.0) && router.table().local_targets.is_empty());
-        let new_addresses = BTreeMap::from([(TaskId::from_u128(1), IpAddr::from([172, 17, 0, 9]))]);
-        assert!(router.prune_draining_targets(&new_addresses));
+        assert!(router.prune_draining_targets(TaskId::from_u128(1), Some(IpAddr::from([172, 17, 0, 9]))));
         assert_eq!(**router.table(), RouteTable::default());
     }
 
@@ -671,7 +807,7 @@ mod tests {
     fn service_without_tasks_has_open_ports() {
         let host = PublishedPort { mode: PublishMode::Host, ..port(81, 80) };
         let ports = [port(80, 8080), host];
-        assert_eq!(table_for(&ports, &[]).ports, BTreeMap::from([((Protocol::Tcp, 80), Arc::from([]))]));
+        assert_eq!(table_for(&ports, &[]).ports, map([((Protocol::Tcp, 80), Backends::default())]));
     }
 
     #[test]

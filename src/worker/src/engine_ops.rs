@@ -47,10 +47,6 @@ impl TaskMachine {
         self.pending_op = Some(PendingOp { op, kind, deadline: ctx.now.mono + timeout });
     }
 
-    pub(super) fn is_awaiting(&self, op: OpId) -> bool {
-        self.pending_op.as_ref().is_some_and(|pending| pending.op == op)
-    }
-
     /// Stops waiting for a pull or probe in flight. It is harmless if these finish later.
     pub(super) fn abandon_pull_or_probe(&mut self) {
         if self.pending_op.as_ref().is_some_and(|pending| matches!(pending.kind, OpKind::Pull | OpKind::Probe)) {

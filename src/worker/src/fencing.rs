@@ -24,7 +24,7 @@ impl Worker {
     /// Returns the shortest `stop-after-disconnect` timeout among this node's tasks, or `None` if
     /// no task has one.
     pub fn disconnect_timeout(&self) -> Option<Duration> {
-        self.at_most_once.iter().filter_map(|task| self.tasks.get(task)?.disconnect_timeout()).min()
+        self.index.disconnect_timeout()
     }
 
     /// Returns whether [`Worker::permit_requests`] may differ from its last result. A permit's
@@ -40,17 +40,15 @@ impl Worker {
     pub fn permit_requests(&mut self, now: MonoTime) -> Vec<PermitRequest> {
         self.tasks_changed = false;
         let mut requests = Vec::new();
-        for (task, machine) in &mut self.tasks {
+        for task in self.index.permit_candidates() {
+            let Some(machine) = self.tasks.get_mut(task) else { continue };
             requests.extend(machine.permit_request(self.containers.get(task).unwrap_or(&NO_CONTAINERS), now));
         }
         // Include running containers of unknown tasks. Their records may have been lost or may not
         // have arrived yet.
         let is_running = |c: &ObservedContainer| matches!(c.state, ContainerState::Running { .. });
-        let unknown = self
-            .containers
-            .iter()
-            .filter(|(task, attempts)| !self.tasks.contains_key(task) && attempts.values().any(is_running));
-        requests.extend(unknown.map(|(task, _)| PermitRequest {
+        let has_running = |task: &&TaskId| self.containers.get(*task).is_some_and(|all| all.values().any(is_running));
+        requests.extend(self.orphans.iter().filter(has_running).map(|task| PermitRequest {
             task: *task,
             may_be_running: true,
             permit_valid: false,
@@ -69,7 +67,8 @@ impl Worker {
 
     /// Returns the expiry time of each task's permit.
     pub fn permit_expiries(&self) -> BTreeMap<TaskId, MonoTime> {
-        self.at_most_once.iter().filter_map(|task| Some((*task, self.tasks.get(task)?.permit_expiry?))).collect()
+        let expiry = |task: &TaskId| Some((*task, self.tasks.get(task)?.permit_expiry?));
+        self.index.permit_candidates().iter().filter_map(expiry).collect()
     }
 
     /// Restores a permit from an earlier generation of the agent. The machine must not have
@@ -88,15 +87,17 @@ impl TaskMachine {
         self.assignment.as_ref()?.spec.as_ref()?.task.container.stop_after_disconnect
     }
 
+    /// Returns true for an at-most-once task, and for a task that may be one because its spec is
+    /// missing.
+    pub(super) fn may_need_permit(&self) -> bool {
+        self.spec().is_none() || self.disconnect_timeout().is_some()
+    }
+
     fn permit_request(
         &mut self,
         containers: &BTreeMap<u32, ObservedContainer>,
         now: MonoTime,
     ) -> Option<PermitRequest> {
-        // A task whose spec is missing is reported too, because it may be an at-most-once task.
-        if self.spec().is_some() && self.disconnect_timeout().is_none() {
-            return None;
-        }
         let may_run = self.step == Step::AwaitListing || self.may_be_running_in(containers);
         let should_run = self.desired() == DesiredState::Running
             && !self.status.will_not_restart

@@ -22,13 +22,15 @@
 //! `state_machine` drives one task, with `attempt`, `restart` and `stop` for the stages of its
 //! lifecycle. `engine_ops` tracks engine operations, and `status` reports the results. `adopt`
 //! takes over existing containers. `container_config` and `named_resources` prepare new ones.
-//! `readiness` probes their ports. `fencing` implements at-most-once tasks.
+//! `readiness` probes their ports. `fencing` implements at-most-once tasks. `index` finds the tasks
+//! that an event concerns, so that no event runs the state machines of the other tasks.
 
 mod adopt;
 mod attempt;
 mod container_config;
 mod engine_ops;
 mod fencing;
+mod index;
 mod named_resources;
 mod readiness;
 mod restart;
@@ -38,9 +40,10 @@ mod stop;
 #[cfg(test)]
 mod tests;
 
-pub use readiness::ReadinessPorts;
+pub use readiness::{ReadinessPorts, ServedPorts};
 
 use container_config::LocalNode;
+use index::TaskIndex;
 use named_resources::NamedResources;
 use peer_model::engine::*;
 use peer_model::generic_resources;
@@ -52,7 +55,6 @@ use peer_model::spec::ServiceSpec;
 use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use state_machine::TaskMachine;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -122,6 +124,8 @@ pub enum Output {
         /// connections to the task.
         deregistered_everywhere: bool,
     },
+    /// The result of [`Worker::address`] has changed for the task.
+    AddressChanged(TaskId),
     /// The engine's state or description has changed.
     EngineState {
         /// Whether the engine is reachable.
@@ -140,9 +144,10 @@ pub struct Worker {
     containers_listed: bool,
     listing_count: u64,
     containers: BTreeMap<TaskId, BTreeMap<u32, ObservedContainer>>,
-    tasks: BTreeMap<TaskId, TaskMachine>,
-    /// The ids of the at-most-once tasks in `tasks`.
-    at_most_once: BTreeSet<TaskId>,
+    tasks: BTreeMap<TaskId, Box<TaskMachine>>,
+    index: TaskIndex,
+    /// The keys of `containers` that are not in `tasks`.
+    orphans: BTreeSet<TaskId>,
     named_resources: NamedResources,
     /// The listing in flight, and its deadline.
     pending_list: Option<(OpId, MonoTime)>,
@@ -151,9 +156,6 @@ pub struct Worker {
     next_list_at: Option<MonoTime>,
     /// Whether this node has left the cluster. See [`Worker::remove_all_tasks`].
     left_cluster: bool,
-    /// Cache of the earliest task timer. The outer `None` means that it must be recomputed. Every
-    /// event clears it.
-    next_task_timer: Cell<Option<Option<MonoTime>>>,
     /// Whether a task or container may have changed since the last call to
     /// [`Worker::permit_requests`].
     tasks_changed: bool,
@@ -206,13 +208,13 @@ impl Worker {
             listing_count: 0,
             containers: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            at_most_once: BTreeSet::new(),
+            index: TaskIndex::default(),
+            orphans: BTreeSet::new(),
             named_resources: NamedResources::default(),
             pending_list: None,
             list_not_before: now,
             next_list_at: None,
             left_cluster: false,
-            next_task_timer: Cell::new(None),
             tasks_changed: true,
             outbox: Outbox { next_op: first_op_id, queue: VecDeque::new(), list_requested: false },
         }
@@ -228,7 +230,7 @@ impl Worker {
 
     /// Returns the last published status of every task.
     pub fn statuses(&self) -> impl Iterator<Item = &TaskStatus> {
-        self.tasks.values().filter_map(TaskMachine::published_status)
+        self.tasks.values().filter_map(|machine| machine.published_status())
     }
 
     /// Returns the container of the task's current attempt, as last observed.
@@ -236,10 +238,9 @@ impl Worker {
         self.tasks.get(&task)?.current_container(self.containers.get(&task)?)
     }
 
-    /// Returns the locally reachable IP address of each task's current container, as last observed.
-    pub fn addresses(&self) -> BTreeMap<TaskId, IpAddr> {
-        let address = |task: &TaskId| Some((*task, self.current_container(*task)?.address?));
-        self.tasks.keys().filter_map(address).collect()
+    /// Returns the locally reachable IP address of the task's current container, as last observed.
+    pub fn address(&self, task: TaskId) -> Option<IpAddr> {
+        self.current_container(task)?.address
     }
 
     /// Returns whether the engine is reachable.
@@ -250,7 +251,7 @@ impl Worker {
     /// Returns the unknown tasks that have containers on this node. The containers are left alone
     /// until [`Worker::remove_task`] is called.
     pub fn orphaned_tasks(&self) -> Vec<TaskId> {
-        self.containers.keys().filter(|task| !self.tasks.contains_key(task)).copied().collect()
+        self.orphans.iter().copied().collect()
     }
 
     // ---- Inputs
@@ -264,11 +265,8 @@ impl Worker {
         match self.tasks.get_mut(&task) {
             Some(machine) => machine.reassign(assignment),
             None => {
-                self.tasks.insert(task, TaskMachine::new(assignment, self.node.owner.node, now));
+                self.tasks.insert(task, Box::new(TaskMachine::new(assignment, self.node.owner.node, now)));
             }
-        }
-        if self.tasks.get(&task).is_some_and(|machine| machine.disconnect_timeout().is_some()) {
-            self.at_most_once.insert(task);
         }
         self.advance(task, now, |_, _| ());
         self.request_list_if_needed(now);
@@ -301,23 +299,17 @@ impl Worker {
     /// published for it.
     pub fn remove_task(&mut self, task: TaskId, now: Now) {
         let node = self.node.owner.node;
-        self.tasks.entry(task).or_insert_with(|| TaskMachine::without_assignment(task, node, now)).mark_for_removal();
+        let unassigned = || Box::new(TaskMachine::without_assignment(task, node, now));
+        self.tasks.entry(task).or_insert_with(unassigned).mark_for_removal();
         self.advance(task, now, |_, _| ());
         self.request_list_if_needed(now);
     }
 
-    /// Invalidates the results that are cached across all tasks.
-    fn invalidate_caches(&mut self) {
-        self.next_task_timer.set(None);
-        self.tasks_changed = true;
-    }
-
     /// Handles an operation result, a container listing or a change in the engine's reachability.
     pub fn handle_engine(&mut self, event: EngineEvent, now: Now) {
-        self.invalidate_caches();
         match event {
             EngineEvent::Done { op, result } => self.engine_done(op, result, now),
-            EngineEvent::Observed(containers) => self.engine_observed(containers, now),
+            EngineEvent::Observed(containers) => self.engine_observed(&containers, now),
             EngineEvent::Reachable(info) => self.engine_reachable(info, now),
             EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
         }
@@ -342,9 +334,7 @@ impl Worker {
         if self.pending_list.is_some_and(|(_, deadline)| deadline <= now.mono) {
             self.list_failed(now);
         }
-        let due = |machine: &TaskMachine| machine.next_timer().is_some_and(|at| at <= now.mono);
-        let due: Vec<TaskId> = self.tasks.iter().filter(|(_, m)| due(m)).map(|(task, _)| *task).collect();
-        for task in due {
+        for task in self.index.due(now.mono) {
             self.advance(task, now, |_, _| ());
         }
         self.request_list_if_needed(now);
@@ -352,11 +342,8 @@ impl Worker {
 
     /// Returns the time at which [`Worker::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<MonoTime> {
-        let next_task_timer =
-            self.next_task_timer.get().unwrap_or_else(|| self.tasks.values().filter_map(TaskMachine::next_timer).min());
-        self.next_task_timer.set(Some(next_task_timer));
         let list_deadline = self.pending_list.map(|(_, deadline)| deadline);
-        earlier_deadline(next_task_timer, earlier_deadline(list_deadline, self.next_list_at))
+        earlier_deadline(self.index.next_timer(), earlier_deadline(list_deadline, self.next_list_at))
     }
 
     /// Returns the next queued output. Call it after every input until it returns `None`.
@@ -368,13 +355,12 @@ impl Worker {
 
     /// Returns the task that is waiting for this operation.
     pub fn task_of(&self, op: OpId) -> Option<TaskId> {
-        self.tasks.iter().find(|(_, machine)| machine.is_awaiting(op)).map(|(task, _)| *task)
+        self.index.task_of(op)
     }
 
     /// Returns whether the worker is still waiting for this operation's result.
     pub fn is_awaiting(&self, op: OpId) -> bool {
-        self.pending_list.is_some_and(|(list_op, _)| list_op == op)
-            || self.tasks.values().any(|machine| machine.is_awaiting(op))
+        self.pending_list.is_some_and(|(list_op, _)| list_op == op) || self.task_of(op).is_some()
     }
 
     fn engine_done(&mut self, op: OpId, result: Result<(), OpError>, now: Now) {
@@ -386,32 +372,59 @@ impl Worker {
             return;
         }
         // Ignore results of operations that timed out, were abandoned or predate an engine outage.
-        let Some(task) = self.tasks.iter().find(|(_, m)| m.is_awaiting(op)).map(|(task, _)| *task) else { return };
+        let Some(task) = self.task_of(op) else { return };
         self.advance(task, now, |machine, ctx| machine.handle_op_result(result, ctx));
     }
 
-    fn engine_observed(&mut self, containers: Vec<ObservedContainer>, now: Now) {
+    fn engine_observed(&mut self, listing: &[ObservedContainer], now: Now) {
         if self.engine != EngineState::Ready {
             return;
         }
-        self.containers_listed = true;
         self.listing_count += 1;
         self.outbox.list_requested = false;
-        self.containers.clear();
-        for container in containers {
-            let attempts = self.containers.entry(container.task).or_default();
-            let running = matches!(container.state, ContainerState::Running { .. });
-            if running || !attempts.contains_key(&container.attempt) {
-                attempts.insert(container.attempt, container);
-            }
+        let mut affected = self.update_containers(listing);
+        if std::mem::replace(&mut self.containers_listed, true) {
+            affected.extend(self.index.listing_watchers());
+        } else {
+            affected.extend(self.tasks.keys());
         }
-        self.restore_named_resources();
-        for task in self.tasks.keys().copied().collect::<Vec<_>>() {
+        self.restore_named_resources(listing);
+        for task in affected {
             self.advance(task, now, TaskMachine::handle_listing);
         }
         if self.left_cluster {
-            self.remove_all_tasks(now);
+            self.orphaned_tasks().into_iter().for_each(|task| self.remove_task(task, now));
         }
+    }
+
+    /// Makes `containers` match a listing. Returns the tasks whose containers have changed.
+    fn update_containers(&mut self, listing: &[ObservedContainer]) -> BTreeSet<TaskId> {
+        let mut sorted: Vec<&ObservedContainer> = listing.iter().collect();
+        sorted.sort_by_key(|container| container.task);
+        let mut changes: Vec<(TaskId, &[&ObservedContainer])> = Vec::new();
+        let mut known = self.containers.iter().peekable();
+        for listed in sorted.chunk_by(|a, b| a.task == b.task) {
+            let task = listed[0].task;
+            while let Some((gone, _)) = known.next_if(|(other, _)| **other < task) {
+                changes.push((*gone, &[]));
+            }
+            let old = known.next_if(|(other, _)| **other == task).map_or(&NO_CONTAINERS, |(_, old)| old);
+            if old.len() != listed.len() || listed.iter().any(|new| old.get(&new.attempt) != Some(*new)) {
+                changes.push((task, listed));
+            }
+        }
+        changes.extend(known.map(|(gone, _)| (*gone, &[][..])));
+        for (task, listed) in &changes {
+            self.containers.remove(task);
+            for container in *listed {
+                let attempts = self.containers.entry(*task).or_default();
+                let running = matches!(container.state, ContainerState::Running { .. });
+                if running || !attempts.contains_key(&container.attempt) {
+                    attempts.insert(container.attempt, ObservedContainer::clone(container));
+                }
+            }
+        }
+        changes.into_iter().map(|(task, _)| task).collect()
     }
 
     fn engine_reachable(&mut self, info: EngineInfo, now: Now) {
@@ -421,6 +434,7 @@ impl Worker {
             self.pending_list = None;
             self.list_not_before = now.mono + LIST_RETRY_DELAY;
             self.tasks.values_mut().for_each(|machine| machine.handle_engine_reconnected(now));
+            self.tasks.keys().copied().collect::<Vec<_>>().into_iter().for_each(|task| self.reindex(task));
         }
         if reconnected || self.info.as_ref() != Some(&info) {
             (self.node.os, self.node.arch) = (info.os.clone(), info.arch.clone());
@@ -437,7 +451,7 @@ impl Worker {
     fn engine_unreachable(&mut self, reason: String, now: Now) {
         self.containers_listed = false;
         self.pending_list = None;
-        self.tasks.values_mut().for_each(TaskMachine::handle_engine_disconnected);
+        self.tasks.values_mut().for_each(|machine| machine.handle_engine_disconnected());
         let state = EngineState::Unreachable(reason);
         if self.engine != state {
             self.engine = state;
@@ -462,9 +476,7 @@ impl Worker {
     /// became reachable.
     fn request_list_if_needed(&mut self, now: Now) {
         self.next_list_at = None;
-        let needed = !self.containers_listed
-            || self.outbox.list_requested
-            || self.tasks.values().any(TaskMachine::needs_listing);
+        let needed = !self.containers_listed || self.outbox.list_requested || self.index.needs_listing();
         if self.engine != EngineState::Ready || self.pending_list.is_some() || !needed {
             return;
         }
@@ -485,24 +497,22 @@ impl Worker {
         let containers = |old: &TaskMachine| self.containers.get(&old.id).unwrap_or(&NO_CONTAINERS);
         let replaced = machine.replaces().and_then(|old| self.tasks.get(&old));
         let Some(new) = machine.assignment.as_ref() else { return false };
-        let is_earlier_user = |other: &TaskMachine| {
-            let Some(old) = other.assignment.as_ref().filter(|_| other.id != task) else { return false };
+        let is_earlier_user = |other: TaskId| {
+            let Some(other) = self.tasks.get(&other).filter(|_| other != task) else { return false };
+            let Some(old) = &other.assignment else { return false };
             // Two services may share a volume on purpose, for example for backups.
-            (old.task.service == new.task.service || other.should_stop())
-                && old.volumes.iter().any(|name| new.volumes.contains(name))
-                && other.may_be_running_in(containers(other))
+            (old.task.service == new.task.service || other.should_stop()) && other.may_be_running_in(containers(other))
         };
-        let has_volumes = !new.volumes.is_empty() && !is_injected(Bug::SharesVolumeWithStoppingTask);
+        let mut users = new.volumes.iter().flat_map(|name| self.index.users_of(name));
         replaced.is_some_and(|old| old.is_being_stopped(containers(old)))
-            || has_volumes && self.tasks.values().any(is_earlier_user)
+            || users.any(is_earlier_user) && !is_injected(Bug::SharesVolumeWithStoppingTask)
     }
 
     /// Applies `input` to a task's state machine, advances it, and drops it once it is fully
     /// removed.
     fn advance(&mut self, task: TaskId, now: Now, input: impl FnOnce(&mut TaskMachine, &mut TaskContext<'_>)) {
-        self.invalidate_caches();
         let predecessor_stopping = self.has_running_predecessor(task);
-        let Some(machine) = self.tasks.get_mut(&task) else { return };
+        let Some(machine) = self.tasks.get_mut(&task) else { return self.reindex(task) };
         let mut ctx = TaskContext {
             now,
             engine_ready: self.engine == EngineState::Ready && self.containers_listed,
@@ -519,14 +529,29 @@ impl Worker {
             self.named_resources.release(task);
         }
         if !machine.is_removed() {
-            return;
+            return self.reindex(task);
         }
         let Some(assignment) = self.tasks.remove(&task).and_then(|mut removed| removed.next_assignment.take()) else {
-            self.at_most_once.remove(&task);
-            return;
+            return self.reindex(task);
         };
-        self.tasks.insert(task, TaskMachine::new(assignment, self.node.owner.node, now));
+        self.tasks.insert(task, Box::new(TaskMachine::new(assignment, self.node.owner.node, now)));
         let no_input: fn(&mut TaskMachine, &mut TaskContext<'_>) = |_, _| ();
         self.advance(task, now, no_input);
+    }
+
+    /// Updates the indexes after a task's state machine or containers have changed.
+    fn reindex(&mut self, task: TaskId) {
+        self.tasks_changed = true;
+        let (machine, containers) = (self.tasks.get(&task), self.containers.get(&task));
+        if machine.is_none() && containers.is_some() {
+            self.orphans.insert(task);
+        } else {
+            self.orphans.remove(&task);
+        }
+        let keys = machine.map(|machine| machine.index_keys(containers.unwrap_or(&NO_CONTAINERS))).unwrap_or_default();
+        let address = keys.address;
+        if self.index.replace(task, keys).address != address {
+            self.outbox.queue.push_back(Output::AddressChanged(task));
+        }
     }
 }

@@ -66,7 +66,9 @@ impl NamedResources {
             }
             allocation.insert(kind.clone(), names);
         }
-        self.allocated.insert(task.id, allocation.clone());
+        if !allocation.is_empty() {
+            self.allocated.insert(task.id, allocation.clone());
+        }
         Ok(allocation)
     }
 
@@ -79,12 +81,12 @@ impl NamedResources {
 impl Worker {
     /// Restores allocations from container labels, for containers of an earlier agent generation or
     /// of unknown tasks.
-    pub(super) fn restore_named_resources(&mut self) {
+    pub(super) fn restore_named_resources(&mut self, listing: &[ObservedContainer]) {
         let tasks = &self.tasks;
         self.named_resources.allocated.retain(|task, _| tasks.contains_key(task));
         let live =
             |c: &&ObservedContainer| !matches!(c.state, ContainerState::Exited { .. }) && !c.named_resources.is_empty();
-        for container in self.containers.values().flat_map(BTreeMap::values).filter(live) {
+        for container in listing.iter().filter(live) {
             self.named_resources
                 .allocated
                 .entry(container.task)

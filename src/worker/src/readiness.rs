@@ -31,6 +31,26 @@ const FIRST_PROBE_DURATION: Duration = Duration::from_secs(2);
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The ports on which a task receives traffic.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ServedPorts {
+    /// All ports, because the task has a health check.
+    All,
+    /// The ports that a probe has found open.
+    Open(BTreeSet<u16>),
+}
+
+impl ServedPorts {
+    /// Returns `None` if the task is not running and has no open port.
+    pub fn of(status: &TaskStatus) -> Option<Self> {
+        let is_running = status.phase == TaskPhase::Running;
+        match &status.open_ports {
+            Some(open) => (is_running || !open.is_empty()).then(|| Self::Open(open.clone())),
+            None => is_running.then_some(Self::All),
+        }
+    }
+}
+
 /// The ports that decide whether a task without a health check is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReadinessPorts {
@@ -44,9 +64,8 @@ pub struct ReadinessPorts {
 }
 
 impl ReadinessPorts {
-    /// Selects from the service's current `ports`. `others` are the statuses of the service's other
-    /// tasks. They are read only if there is a TCP port.
-    pub fn new<'a>(ports: &[PublishedPort], others: impl Iterator<Item = &'a TaskStatus>) -> Self {
+    /// Selects from the service's current `ports`. `others` describes the service's other tasks.
+    pub fn new<'a>(ports: &[PublishedPort], others: impl Iterator<Item = &'a ServedPorts>) -> Self {
         let tcp: BTreeSet<u16> = ports.iter().filter(|p| p.protocol == Protocol::Tcp).map(|p| p.target).collect();
         if tcp.is_empty() {
             return Self::default();
@@ -55,12 +74,11 @@ impl ReadinessPorts {
         let start_of_run = tcp.into_iter().take(if probed.is_empty() { MAX_PROBED_PORTS } else { 0 }).collect();
         let mut this = Self { start_of_run, probed, served: None };
         let all = this.at_start();
-        for status in others {
-            // A task with a health check receives the traffic of all ports.
-            let open = status.open_ports.as_ref().or((status.phase == TaskPhase::Running).then_some(&all));
-            if let Some(open) = open.filter(|open| status.phase == TaskPhase::Running || !open.is_empty()) {
-                this.served.get_or_insert_default().extend(open);
-            }
+        for other in others {
+            this.served.get_or_insert_default().extend(match other {
+                ServedPorts::All => &all,
+                ServedPorts::Open(open) => open,
+            });
         }
         this
     }

@@ -232,6 +232,23 @@ impl TaskMachine {
         self.await_listing_after.is_some()
     }
 
+    /// Returns whether a listing can advance the task even if its own containers are unchanged.
+    pub fn watches_listings(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
+        self.needs_listing()
+            || self.step == Step::Start && self.predecessor_deadline.is_some()
+            || !self.removed_containers.is_empty()
+            || self.attempt.missing_from_listing
+            || self.is_container_missing(containers)
+    }
+
+    /// Returns whether the container should be running but is not in the last listing.
+    fn is_container_missing(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
+        self.attempt.maybe_started
+            && !self.attempt.stopped
+            && !matches!(self.step, Step::AwaitListing | Step::Start)
+            && self.current_container(containers).is_none()
+    }
+
     /// Returns the task that this one replaces, if any.
     pub fn replaces(&self) -> Option<TaskId> {
         self.assignment.as_ref()?.task.replaces
@@ -317,10 +334,7 @@ impl TaskMachine {
     /// Treats a container that should be running as gone if it is missing from the listing, unless
     /// the listing may be stale.
     fn check_missing_container(&mut self, ctx: &mut TaskContext<'_>) {
-        let expected = self.attempt.maybe_started
-            && !self.attempt.stopped
-            && !matches!(self.step, Step::AwaitListing | Step::Start);
-        if !expected || self.current_container(ctx.containers).is_some() {
+        if !self.is_container_missing(ctx.containers) {
             self.attempt.missing_from_listing = false;
             return;
         }

@@ -34,7 +34,7 @@ pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, task: &Tas
     }
     let routes_to_task = |o: &usize| {
         let node = &nodes[*o];
-        node.core.is_some() && node.mesh.table.ports.values().flat_map(|b| b.iter()).any(|b| b.task == task.id)
+        node.core.is_some() && node.mesh.table.ports.values().any(|backends| backends.contains(task.id))
     };
     if let Some(other) = (0..nodes.len()).find(routes_to_task) {
         ctx.report_violation("E1", || format!("n{n} stops task {:?} while n{other} still routes to it", task.id));
@@ -44,7 +44,7 @@ pub fn check_deregistered(ctx: &mut Context, nodes: &Nodes, n: usize, task: &Tas
 /// Checks E4 before node `n` applies the route table `next`.
 pub fn check_not_emptied(ctx: &mut Context, nodes: &Nodes, net: &Net, n: usize, next: &RouteTable) {
     let before = &nodes[n].mesh.table.ports;
-    let emptied = before.iter().filter(|(port, _)| next.ports.get(port).is_some_and(|b| b.is_empty()));
+    let emptied = before.iter().filter(|(port, _)| next.ports.get(*port).is_some_and(|b| b.is_empty()));
     let lost = emptied.flat_map(|(port, backends)| backends.iter().map(move |b| (port.1, b)));
     let lost = lost.filter(|(_, b)| is_usable_backend(ctx, nodes, net, n, b)).map(|(port, b)| (port, b.task)).next();
     if let Some((port, task)) = lost {

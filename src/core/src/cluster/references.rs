@@ -53,6 +53,20 @@ impl<'a> Resolver<'a> {
         }
     }
 
+    /// Returns the keys of the records that [`Resolver::resolve`] can read for a task on `node`.
+    pub fn inputs(&self, spec: &ServiceSpec, node: NodeId) -> Vec<Key> {
+        let container = &spec.task.container;
+        let mut keys: Vec<Key> = container.files.iter().map(|file| Key::Object(file.kind, file.id.object())).collect();
+        for NetworkRef { target, .. } in &container.networks {
+            let by_name = ObjectId::from_name(self.cluster, ObjectKind::Network, target);
+            for id in [by_name].into_iter().chain(target.parse::<ObjectId>().ok()) {
+                keys.extend([Key::Object(ObjectKind::Network, id), Key::Subnet(id)]);
+            }
+        }
+        keys.extend((!container.networks.is_empty()).then_some(Key::NodeBlocks(node)));
+        keys
+    }
+
     /// Finds a network by id or name.
     pub fn network(&self, reference: &NetworkRef) -> Option<&Object> {
         self.store.object(ObjectKind::Network, self.network_id(reference))

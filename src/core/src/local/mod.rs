@@ -2,6 +2,7 @@
 
 mod description;
 mod permits;
+mod served_ports;
 mod tasks;
 
 pub use description::LocalDescription;

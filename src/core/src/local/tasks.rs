@@ -1,21 +1,24 @@
 //! The link between the store and the worker: task records become assignments, and the worker's
 //! statuses become records.
+//!
+//! An assignment is derived from several records. Each assignment is indexed by the keys of those
+//! records, so a changed record updates only the tasks that depend on it.
 
+use super::served_ports::ServedPortsIndex;
 use crate::cluster::references::Resolver;
 use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_model::engine::ContainerOwner;
-use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::object::ObjectKind;
 use peer_model::record::{Key, RevisionId, Term, Value};
-use peer_model::spec::{PublishMode, PublishedPort};
-use peer_model::task::{Task, TaskPhase, TaskStatus};
+use peer_model::spec::PublishMode;
+use peer_model::task::TaskStatus;
 use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
-use peer_worker::{Assignment, ReadinessPorts, Worker};
-use std::collections::BTreeMap;
+use peer_worker::{Assignment, Worker};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long after its start an agent waits for another node's records before it starts a container.
@@ -33,13 +36,32 @@ pub struct LocalTasks {
     unwritten_statuses: Vec<TaskStatus>,
     /// The end of [`SYNC_TIMEOUT`]. `None` once the records are current or the time has passed.
     sync_deadline: Option<MonoTime>,
+    /// The tasks that [`LocalTasks::assign_changed`] must update, in the order of the changes.
+    changed: Vec<TaskId>,
+    /// The keys that each local task's assignment depends on, besides the task's own key.
+    inputs: BTreeMap<TaskId, Vec<Key>>,
+    /// The inverse of `inputs`.
+    dependents: BTreeMap<Key, BTreeSet<TaskId>>,
+    /// The effective revision of each service when its tasks were last updated.
+    effective_revisions: BTreeMap<ServiceId, RevisionId>,
+    served_ports: ServedPortsIndex,
 }
 
 impl LocalTasks {
     /// Creates an empty set of tasks for the node in `owner`.
     pub fn new(owner: ContainerOwner, worker: Worker, now: MonoTime) -> Self {
-        let sync_deadline = Some(now + SYNC_TIMEOUT);
-        Self { worker, cluster: owner.cluster, me: owner.node, unwritten_statuses: Vec::new(), sync_deadline }
+        Self {
+            worker,
+            cluster: owner.cluster,
+            me: owner.node,
+            unwritten_statuses: Vec::new(),
+            sync_deadline: Some(now + SYNC_TIMEOUT),
+            changed: Vec::new(),
+            inputs: BTreeMap::new(),
+            dependents: BTreeMap::new(),
+            effective_revisions: BTreeMap::new(),
+            served_ports: ServedPortsIndex::default(),
+        }
     }
 
     /// Returns when [`LocalTasks::end_sync_wait`] must be called at the latest.
@@ -56,12 +78,68 @@ impl LocalTasks {
         }
     }
 
-    /// Updates the tasks with mounts after a binding or a service's claims may have changed.
-    pub fn volumes_changed(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
-        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live()) {
-            if specs.get(task.revision).is_some_and(|spec| !spec.task.container.mounts.is_empty()) {
-                self.assign(task.id, store, specs, outbox, now);
+    /// Marks the tasks that depend on a changed record for [`LocalTasks::assign_changed`].
+    pub fn record_changed(&mut self, key: &Key, store: &Store) {
+        match *key {
+            Key::Task(id) => {
+                self.served_ports.task_changed(id, store);
+                self.changed.push(id);
             }
+            Key::TaskStatus(id) => {
+                self.served_ports.task_changed(id, store);
+                self.restore_status(id, store);
+            }
+            Key::Service(id) => self.service_changed(id, store),
+            // The claimed volumes depend on the effective revision, which a rollback changes.
+            Key::Rollout(id) => {
+                let effective = store.service(id).map(|service| store.effective_revision(service));
+                if effective != self.effective_revisions.get(&id).copied() {
+                    self.service_changed(id, store);
+                }
+            }
+            Key::Revision(id, _) => {
+                self.mark_dependents(key);
+                self.service_changed(id, store);
+            }
+            _ => self.mark_dependents(key),
+        }
+    }
+
+    fn service_changed(&mut self, id: ServiceId, store: &Store) {
+        // The tasks of a removed service keep their ports, so that they are deregistered.
+        let Some(service) = store.service(id) else {
+            self.effective_revisions.remove(&id);
+            return;
+        };
+        self.effective_revisions.insert(id, store.effective_revision(service));
+        self.mark_dependents(&Key::Service(id));
+    }
+
+    fn mark_dependents(&mut self, key: &Key) {
+        self.changed.extend(self.dependents.get(key).into_iter().flatten());
+    }
+
+    /// Updates the marked tasks. Call it after [`LocalTasks::record_changed`] has seen all changes.
+    pub fn assign_changed(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        let mut assigned = BTreeSet::new();
+        for id in std::mem::take(&mut self.changed).into_iter().filter(|id| assigned.insert(*id)) {
+            self.assign(id, store, specs, outbox, now);
+        }
+    }
+
+    fn set_inputs(&mut self, id: TaskId, keys: Vec<Key>) {
+        for key in self.inputs.remove(&id).unwrap_or_default() {
+            let Some(tasks) = self.dependents.get_mut(&key) else { continue };
+            tasks.remove(&id);
+            if tasks.is_empty() {
+                self.dependents.remove(&key);
+            }
+        }
+        for key in &keys {
+            self.dependents.entry(key.clone()).or_default().insert(id);
+        }
+        if !keys.is_empty() {
+            self.inputs.insert(id, keys);
         }
     }
 
@@ -82,6 +160,7 @@ impl LocalTasks {
 
     /// Restores the tasks from the records that earlier generations persisted.
     pub fn restore(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        store.tasks().for_each(|task| self.served_ports.task_changed(task.id, store));
         for task in store.tasks_on(self.me) {
             self.assign(task.id, store, specs, outbox, now);
         }
@@ -93,19 +172,16 @@ impl LocalTasks {
 
     /// Passes a task to the worker if it is assigned to this node. Otherwise removes it from the
     /// worker.
-    pub fn assign(&mut self, id: TaskId, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
-        let Some(task) = store.task(id) else {
-            self.worker.remove_task(id, now);
-            return;
-        };
-        if task.node != Some(self.me) {
+    fn assign(&mut self, id: TaskId, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+        let Some(task) = store.task(id).filter(|task| task.node == Some(self.me)) else {
+            self.set_inputs(id, Vec::new());
             // A later leader may have overridden an assignment to this node that it had not
             // received.
-            if self.worker.status(id).is_some() {
+            if store.task(id).is_none() || self.worker.status(id).is_some() {
                 self.worker.remove_task(id, now);
             }
             return;
-        }
+        };
         let revision = store.revision(task.service, task.revision);
         let auth = revision.and_then(|r| r.registry_auth.clone());
         let task = task.clone();
@@ -119,16 +195,23 @@ impl LocalTasks {
         let ingress = published.unwrap_or_default().iter().any(|p| p.mode == PublishMode::Ingress);
         // The task's record can arrive before the service's.
         let ports = published.or(spec.as_ref().map(|spec| spec.ports.as_slice())).unwrap_or_default();
-        let readiness = readiness_ports(&task, ports, store);
+        let readiness = self.served_ports.readiness(&task, ports, store);
         let stored_status = store.status(id).filter(|s| s.node == self.me).cloned();
         // A stopping task no longer needs its secrets, configs and networks.
         let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
-        let references = live_spec.map(|spec| Resolver::new(self.cluster, store).resolve(&task, spec, &service_name));
+        let resolver = Resolver::new(self.cluster, store);
+        let references = live_spec.map(|spec| resolver.resolve(&task, spec, &service_name));
+        let mut inputs = live_spec.map(|spec| resolver.inputs(spec, self.me)).unwrap_or_default();
         // Withhold the spec until all referenced records have arrived, so that the task waits.
         let spec = spec.filter(|_| references != Some(None));
         let (files, networks) = references.flatten().unwrap_or_default();
         let volumes: Vec<String> = specs.claims(&task, store).into_iter().map(|claim| claim.name).collect();
         let start_blocked = self.start_blocker(&volumes, store);
+        inputs.extend(spec.is_none().then_some(Key::Revision(task.service, task.revision)));
+        if task.desired.is_live() {
+            inputs.extend(volumes.iter().cloned().map(Key::Volume).chain([Key::Service(task.service)]));
+        }
+        self.set_inputs(id, inputs);
         let assignment = Assignment {
             service_id: store.public_service_id(&task),
             task,
@@ -144,63 +227,6 @@ impl LocalTasks {
             stored_status,
         };
         self.worker.assign(assignment, now);
-    }
-
-    /// Updates the tasks of a service, because its ports can change without replacing them.
-    pub fn service_changed(
-        &mut self,
-        service: ServiceId,
-        store: &Store,
-        specs: &mut SpecCache,
-        outbox: &mut Outbox,
-        now: Now,
-    ) {
-        if store.service(service).is_none() {
-            return;
-        }
-        for task in store.tasks_on(self.me).filter(|task| task.service == service && task.desired.is_live()) {
-            self.assign(task.id, store, specs, outbox, now);
-        }
-    }
-
-    /// Updates the tasks of a revision after its record was written or deleted.
-    pub fn revision_changed(
-        &mut self,
-        revision: RevisionId,
-        store: &Store,
-        specs: &mut SpecCache,
-        outbox: &mut Outbox,
-        now: Now,
-    ) {
-        for task in store.tasks_on(self.me).filter(|task| task.revision == revision) {
-            self.assign(task.id, store, specs, outbox, now);
-        }
-    }
-
-    /// Updates the tasks that refer to an object after it was created, changed or removed.
-    pub fn object_changed(
-        &mut self,
-        kind: ObjectKind,
-        id: ObjectId,
-        store: &Store,
-        specs: &mut SpecCache,
-        outbox: &mut Outbox,
-        now: Now,
-    ) {
-        let resolver = Resolver::new(self.cluster, store);
-        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live()) {
-            let spec = specs.load(task.service, task.revision, store, outbox);
-            if spec.is_some_and(|spec| resolver.refers_to(&spec, kind, id)) {
-                self.assign(task.id, store, specs, outbox, now);
-            }
-        }
-    }
-
-    /// Updates the tasks that have addresses after a subnet or this node's blocks have changed.
-    pub fn addresses_changed(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
-        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live() && !task.addresses.is_empty()) {
-            self.assign(task.id, store, specs, outbox, now);
-        }
     }
 
     /// Stops and removes all containers, including those without a task record.
@@ -220,7 +246,7 @@ impl LocalTasks {
     /// status that it receives before the task's record. Another node may also have written a
     /// status for a task that is not assigned to that node. After a disk was restored, a status that
     /// this node has forgotten can return from another node.
-    pub fn restore_status(&mut self, id: TaskId, store: &Store) {
+    fn restore_status(&mut self, id: TaskId, store: &Store) {
         if !is_injected(Bug::DeletedStatusNotRewritten)
             && store.task(id).is_some_and(|t| t.node == Some(self.me))
             && let Some(status) = self.worker.status(id).filter(|status| store.status(id) != Some(status))
@@ -259,20 +285,4 @@ impl LocalTasks {
             store.write(changes, Term::ZERO, now);
         }
     }
-}
-
-/// Returns the ports that decide whether `task` is ready.
-fn readiness_ports(task: &Task, ports: &[PublishedPort], store: &Store) -> ReadinessPorts {
-    // Reading the other tasks is expensive, and only a task that has yet to start needs them.
-    let will_start = task.desired.is_live() && store.status_of(task).is_none_or(|s| s.phase != TaskPhase::Running);
-    // A replaced task that is stopping needs no protection, so its open ports are not awaited.
-    let had_no_open_port =
-        |other: &Task| store.status_of(other).and_then(|s| s.open_ports.as_ref()).is_some_and(|open| open.is_empty());
-    let is_other = |other: &&Task| {
-        other.service == task.service
-            && other.id != task.id
-            && (other.desired.is_live() || task.replaces == Some(other.id) && had_no_open_port(other))
-    };
-    let others = store.tasks().take_while(|_| will_start).filter(is_other);
-    ReadinessPorts::new(ports, others.filter_map(|other| store.status_of(other)))
 }

@@ -2,6 +2,9 @@
 //!
 //! Before a container receives SIGTERM, every live node must confirm that it has the record that
 //! stops the task and that its data plane has applied the resulting routes.
+//!
+//! Requests and confirmations name a position in a log, which covers all earlier records of that
+//! log. One message per node therefore serves any number of tasks.
 
 use super::Routes;
 use crate::cluster::Members;
@@ -15,10 +18,13 @@ use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::Message;
 use peer_store::Store;
 use peer_worker::Worker;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 use std::time::Duration;
 
-const RESEND_AFTER: Duration = Duration::from_millis(250);
+const RESEND_INTERVAL: Duration = Duration::from_millis(250);
+/// The minimum time between two rounds of requests. Tasks that stop meanwhile share the next round.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for a node whose agent stopped gracefully. Its kernel keeps routing with the
 /// old rules, and a restarting agent may return in time to apply the change.
 const RESTART_WINDOW: Duration = Duration::from_secs(10);
@@ -26,36 +32,69 @@ const RESTART_WINDOW: Duration = Duration::from_secs(10);
 /// safe, because the sender repeats it.
 pub const MAX_PENDING_CONFIRMATIONS: usize = 10_000;
 
+/// A log and the number of one of its records.
+type Position = (LogId, u32);
+
 /// Deregistrations of local tasks, and confirmation requests from other nodes.
 #[derive(Default)]
 pub struct Deregistrations {
     local: BTreeMap<TaskId, Deregistration>,
-    /// Each request is confirmed once this node has the record and has applied the resulting
-    /// routes.
-    remote_requests: Vec<ConfirmationRequest>,
+    /// The confirmations that the entries of `local` wait for.
+    awaited: BTreeSet<(NodeId, Position, TaskId)>,
+    /// The entries of `local` that wait only for the local data plane, by route table version.
+    confirmed: BTreeSet<(u64, TaskId)>,
+    /// The tasks for which no request has been sent yet.
+    unsent: Vec<TaskId>,
+    send_not_before: MonoTime,
+    resend_at: MonoTime,
+    /// The requests of other nodes. Each is also in `awaiting_record` or in `awaiting_routes`.
+    remote_requests: BTreeSet<ConfirmationRequest>,
+    awaiting_record: BTreeSet<ConfirmationRequest>,
+    /// The requests whose record has arrived, each with the route table version to wait for.
+    awaiting_routes: VecDeque<(u64, ConfirmationRequest)>,
 }
 
 struct Deregistration {
-    author: NodeId,
-    seq: u64,
+    /// The record that other nodes must confirm.
+    position: Position,
     waiting_for: BTreeSet<NodeId>,
     /// The route table version that the local data plane must reach.
     route_version: u64,
-    resend_at: MonoTime,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ConfirmationRequest {
+    log: LogId,
+    number: u32,
     requester: NodeId,
-    author: NodeId,
-    seq: u64,
-    /// The route table version to wait for. Set once the record has arrived.
-    route_version: Option<u64>,
+}
+
+/// The highest record number to send to each node for each log.
+#[derive(Default)]
+struct Batch(BTreeMap<(NodeId, LogId), u32>);
+
+impl Batch {
+    fn add(&mut self, node: NodeId, (log, number): Position) {
+        let highest = self.0.entry((node, log)).or_default();
+        *highest = number.max(*highest);
+    }
+
+    fn send(&self, message: impl Fn(NodeId, u64) -> Message, members: &Members, outbox: &mut Outbox) {
+        for ((node, log), number) in &self.0 {
+            members.send(*node, &message(log.author, log.seq(*number)), outbox);
+        }
+    }
+}
+
+fn position_of(record: &Record) -> Position {
+    LogId::from_seq(record.stamp.author, record.seq)
 }
 
 impl Deregistrations {
     /// Returns when requests must next be sent.
     pub fn deadline(&self) -> Option<MonoTime> {
-        self.local.values().map(|entry| entry.resend_at).min()
+        let first_send = (!self.unsent.is_empty()).then_some(self.send_not_before);
+        first_send.into_iter().chain((!self.local.is_empty()).then_some(self.resend_at)).min()
     }
 
     /// Returns the number of pending confirmation requests from other nodes.
@@ -65,10 +104,12 @@ impl Deregistrations {
 
     /// Stops waiting for a node that is down or removed, and drops its requests.
     pub fn node_gone(&mut self, node: NodeId) {
-        for deregistration in self.local.values_mut() {
-            deregistration.waiting_for.remove(&node);
+        for task in self.local.keys().copied().collect::<Vec<_>>() {
+            self.stop_waiting(task, node);
         }
         self.remote_requests.retain(|request| request.requester != node);
+        self.awaiting_record.retain(|request| request.requester != node);
+        self.awaiting_routes.retain(|(_, request)| request.requester != node);
     }
 
     /// Starts deregistering a task that the worker is about to stop. Other nodes must confirm
@@ -80,79 +121,88 @@ impl Deregistrations {
             Liveness::Away => now.mono.since(member.since) < RESTART_WINDOW,
             Liveness::Down => false,
         };
-
         let waiting_for = members.others().filter(may_route).map(|member| member.node).collect();
-        let (author, seq) = (record.stamp.author, record.seq);
-        // The request is sent with the next event, batched with other tasks that stop at the same
-        // time.
-        self.local.insert(task, Deregistration { author, seq, waiting_for, route_version, resend_at: now.mono });
+        self.remove(task);
+        if self.local.is_empty() {
+            self.resend_at = now.mono + RESEND_INTERVAL;
+        }
+        self.insert(task, Deregistration { position: position_of(record), waiting_for, route_version });
+        self.unsent.push(task);
+        self.send_not_before = self.send_not_before.max(now.mono);
+    }
+
+    fn insert(&mut self, task: TaskId, entry: Deregistration) {
+        self.awaited.extend(entry.waiting_for.iter().map(|node| (*node, entry.position, task)));
+        self.confirmed.extend(entry.waiting_for.is_empty().then_some((entry.route_version, task)));
+        self.local.insert(task, entry);
+    }
+
+    fn remove(&mut self, task: TaskId) -> Option<Deregistration> {
+        let entry = self.local.remove(&task)?;
+        for node in &entry.waiting_for {
+            self.awaited.remove(&(*node, entry.position, task));
+        }
+        self.confirmed.remove(&(entry.route_version, task));
+        Some(entry)
+    }
+
+    fn stop_waiting(&mut self, task: TaskId, node: NodeId) {
+        let Some(entry) = self.local.get_mut(&task) else { return };
+        entry.waiting_for.remove(&node);
+        self.awaited.remove(&(node, entry.position, task));
+        self.confirmed.extend(entry.waiting_for.is_empty().then_some((entry.route_version, task)));
     }
 
     /// Sends the confirmation requests that are due, and forgets the tasks that have ended.
     pub fn send_requests(&mut self, store: &Store, members: &Members, worker: &Worker, outbox: &mut Outbox, now: Now) {
-        if self.local.is_empty() {
+        if self.deadline().is_none_or(|at| at > now.mono) {
             return;
         }
-        // Send one request per node and log. Confirming a later record of a log also confirms all
-        // earlier ones.
-        let mut requests: BTreeMap<(NodeId, LogId), u32> = BTreeMap::new();
-        for (task, deregistration) in self.local.iter_mut().filter(|(_, entry)| entry.resend_at <= now.mono) {
-            deregistration.resend_at = now.mono + RESEND_AFTER;
+        self.send_not_before = now.mono + BATCH_INTERVAL;
+        let mut tasks = std::mem::take(&mut self.unsent);
+        if self.resend_at <= now.mono {
+            self.resend_at = now.mono + RESEND_INTERVAL;
+            tasks = self.local.keys().copied().collect();
+        }
+        let mut batch = Batch::default();
+        for task in tasks {
+            // The worker stops a task after a timeout. A task that has ended needs no more
+            // confirmations.
+            let is_stopping = worker.status(task).is_some_and(|status| !status.has_ended());
+            let Some(mut entry) = self.remove(task).filter(|_| is_stopping) else { continue };
             // Use the record's latest version. A node that has that version may have dropped the
             // log of the older version.
-            if let Some(record) = store.record(&Key::Task(*task)) {
-                (deregistration.author, deregistration.seq) = (record.stamp.author, record.seq);
-            }
-            let (log, number) = LogId::from_seq(deregistration.author, deregistration.seq);
-            for node in &deregistration.waiting_for {
-                let highest = requests.entry((*node, log)).or_default();
-                *highest = number.max(*highest);
-            }
+            entry.position = store.record(&Key::Task(task)).map_or(entry.position, position_of);
+            entry.waiting_for.iter().for_each(|node| batch.add(*node, entry.position));
+            self.insert(task, entry);
         }
-        for ((node, log), number) in requests {
-            members.send(node, &Message::RoutesAppliedRequest { author: log.author, seq: log.seq(number) }, outbox);
-        }
-        // The worker stops a task after a timeout. A task that has ended needs no more
-        // confirmations.
-        self.local.retain(|task, _| worker.status(*task).is_some_and(|s| !s.has_ended()));
+        batch.send(|author, seq| Message::RoutesAppliedRequest { author, seq }, members, outbox);
     }
 
     /// Handles [`Message::RoutesApplied`].
     pub fn handle_confirmation(&mut self, from: NodeId, author: NodeId, seq: u64) {
         let (log, number) = LogId::from_seq(author, seq);
-        for deregistration in self.local.values_mut() {
-            let (awaited_log, awaited_number) = LogId::from_seq(deregistration.author, deregistration.seq);
-            if awaited_log == log && awaited_number <= number {
-                deregistration.waiting_for.remove(&from);
-            }
+        let covered = (from, (log, 0), TaskId::from_u128(0))..=(from, (log, number), TaskId::from_u128(u128::MAX));
+        for task in self.awaited.range(covered).map(|(_, _, task)| *task).collect::<Vec<_>>() {
+            self.stop_waiting(task, from);
         }
     }
 
     /// Notifies the worker of tasks that no node routes to any more. Returns true if there were
     /// any.
     pub fn finish_confirmed(&mut self, routes: &Routes, store: &Store, worker: &mut Worker, now: Now) -> bool {
-        if self.local.is_empty() {
-            return false;
-        }
-        let applied = routes.applied();
-        let local = &mut self.local;
-        let done: Vec<TaskId> = local
-            .iter()
-            .filter(|(_, entry)| entry.waiting_for.is_empty() && entry.route_version <= applied)
-            .map(|(task, _)| *task)
-            .collect();
-        for task in &done {
-            local.remove(task);
-        }
-        for task in &done {
-            let grace = if routes.is_last_backend(*task, store) {
+        let mut progressed = false;
+        while let Some(&(_, task)) = self.confirmed.first().filter(|(version, _)| *version <= routes.applied()) {
+            self.remove(task);
+            let grace = if routes.is_last_backend(task, store) {
                 limits::LAST_REPLICA_DRAIN_GRACE
             } else {
                 limits::DRAIN_GRACE
             };
-            worker.handle_deregistered(*task, grace, now);
+            worker.handle_deregistered(task, grace, now);
+            progressed = true;
         }
-        !done.is_empty()
+        progressed
     }
 
     /// Handles [`Message::RoutesAppliedRequest`].
@@ -164,9 +214,10 @@ impl Deregistrations {
         store: &mut Store,
         members: &Members,
     ) {
-        let known = self.remote_requests.iter().any(|r| (r.requester, r.author, r.seq) == (requester, author, seq));
-        if !known && self.remote_requests.len() < MAX_PENDING_CONFIRMATIONS {
-            self.remote_requests.push(ConfirmationRequest { requester, author, seq, route_version: None });
+        let (log, number) = LogId::from_seq(author, seq);
+        let request = ConfirmationRequest { log, number, requester };
+        if self.remote_requests.len() < MAX_PENDING_CONFIRMATIONS && self.remote_requests.insert(request) {
+            self.awaiting_record.insert(request);
             // In a large cluster, pushes can miss some nodes. Fetch the record from the requester
             // instead of waiting for random anti-entropy.
             if !store.has_writes(author, seq) && members.is_large_cluster() {
@@ -178,20 +229,24 @@ impl Deregistrations {
     /// Confirms the requests whose routes the data plane has applied. Returns true if it confirmed
     /// any.
     pub fn confirm_applied(&mut self, routes: &Routes, store: &Store, members: &Members, outbox: &mut Outbox) -> bool {
-        let mut confirmations = Vec::new();
-        self.remote_requests.retain_mut(|request| {
-            if request.route_version.is_none() && store.has_writes(request.author, request.seq) {
-                request.route_version = Some(routes.version());
+        let mut next = self.awaiting_record.first().copied();
+        while let Some(mut request) = next {
+            if store.has_writes(request.log.author, request.log.seq(request.number)) {
+                self.awaiting_record.remove(&request);
+                self.awaiting_routes.push_back((routes.version(), request));
+            } else {
+                // The later records of this log are missing too.
+                (request.number, request.requester) = (u32::MAX, NodeId::from_u128(u128::MAX));
             }
-            let is_applied = request.route_version.is_some_and(|version| version <= routes.applied());
-            if is_applied {
-                confirmations.push((request.requester, request.author, request.seq));
-            }
-            !is_applied
-        });
-        for (requester, author, seq) in &confirmations {
-            members.send(*requester, &Message::RoutesApplied { author: *author, seq: *seq }, outbox);
+            next = self.awaiting_record.range((Bound::Excluded(request), Bound::Unbounded)).next().copied();
         }
-        !confirmations.is_empty()
+        let mut batch = Batch::default();
+        while let Some((_, request)) = self.awaiting_routes.pop_front_if(|(version, _)| *version <= routes.applied()) {
+            self.remote_requests.remove(&request);
+            batch.add(request.requester, (request.log, request.number));
+        }
+        limits::shrink_if_empty(&mut self.awaiting_routes);
+        batch.send(|author, seq| Message::RoutesApplied { author, seq }, members, outbox);
+        !batch.0.is_empty()
     }
 }

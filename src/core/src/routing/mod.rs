@@ -1,5 +1,6 @@
 //! Incremental maintenance of the route table, which the routing mesh applies, and of the network
-//! table, which the router applies. Only services whose inputs have changed are recomputed.
+//! table, which the router applies. Only the tasks and services whose inputs have changed are
+//! recomputed.
 //!
 //! Both tables share one version counter, so a deregistration waits for one version.
 
@@ -18,13 +19,14 @@ use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
 use peer_model::service::Service;
 use peer_model::spec::{PortOptions, Protocol, PublishedPort};
+use peer_model::task::Task;
 use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
 use peer_store::Store;
 use peer_worker::Worker;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 
 /// How far a data plane is in applying its table.
 #[derive(Default)]
@@ -42,19 +44,15 @@ pub struct Routes {
     network_progress: Progress,
     /// `None` if this node does not take part in the cluster network.
     network: Option<NetworkRoutes>,
-    me: NodeId,
     router: Router,
-    /// The tasks that can appear in the table: all local tasks, and remote tasks that are routable
-    /// on some port. Changes to other tasks do not affect the table.
-    tasks: BTreeSet<(ServiceId, TaskId)>,
     service_of: BTreeMap<TaskId, ServiceId>,
-    dirty: BTreeSet<ServiceId>,
+    /// The services whose ports and tasks must be recomputed.
+    dirty_services: BTreeSet<ServiceId>,
+    dirty_tasks: BTreeSet<(ServiceId, TaskId)>,
+    /// The local tasks whose container has a new address, or no longer has one.
+    changed_addresses: BTreeSet<TaskId>,
     /// True if the set of members or their liveness may have changed.
     members_dirty: bool,
-    /// The last observed addresses of the local containers.
-    addresses: BTreeMap<TaskId, IpAddr>,
-    /// True if `addresses` has changed since the table was computed.
-    addresses_changed: bool,
     /// True if the route table has a change that is not published yet.
     has_unpublished_change: bool,
     /// The port conflicts that have already been logged.
@@ -71,14 +69,12 @@ impl Routes {
             mesh_progress: Progress::default(),
             network_progress: Progress::default(),
             network: support.available().map(|_| NetworkRoutes::new(me, ObjectId::ingress(cluster))),
-            me,
             router: Router::new(me),
-            tasks: BTreeSet::new(),
             service_of: BTreeMap::new(),
-            dirty: BTreeSet::new(),
+            dirty_services: BTreeSet::new(),
+            dirty_tasks: BTreeSet::new(),
+            changed_addresses: BTreeSet::new(),
             members_dirty: true,
-            addresses: BTreeMap::new(),
-            addresses_changed: false,
             has_unpublished_change: false,
             port_conflicts: BTreeMap::new(),
             blocked_direct_ports: BTreeMap::new(),
@@ -93,30 +89,32 @@ impl Routes {
             None => self.service_of.remove(&id),
         };
         if let Some(network) = &mut self.network {
-            network.task_changed(id, old_service, store);
+            network.task_changed(id, store);
         }
-        self.dirty.extend(old_service.filter(|service| self.tasks.remove(&(*service, id))));
-        let Some(task) = task else { return };
-        let status = store.status_of(task);
-        if task.node == Some(self.me)
-            || peer_routing::is_routable(task, status, Liveness::Alive)
-            || peer_routing::open_ports(task, status, Liveness::Alive).is_some_and(|open| !open.is_empty())
-        {
-            self.tasks.insert((task.service, id));
-            self.dirty.insert(task.service);
+        for service in old_service.into_iter().chain(task.map(|task| task.service)) {
+            self.mark_task(service, id);
         }
     }
 
-    fn tasks_of(&self, service: ServiceId) -> Vec<TaskId> {
-        let all = (service, TaskId::from_u128(0))..=(service, TaskId::from_u128(u128::MAX));
-        self.tasks.range(all).map(|(_, task)| *task).collect()
+    fn mark_task(&mut self, service: ServiceId, task: TaskId) {
+        // A service's first port marks the whole service.
+        if self.router.has_ports(service) {
+            self.dirty_tasks.insert((service, task));
+        }
     }
 
-    /// Marks a service's routes for recomputation.
+    /// Marks a service and all its tasks for recomputation.
     pub fn service_changed(&mut self, service: ServiceId) {
-        self.dirty.insert(service);
+        self.dirty_services.insert(service);
         if let Some(network) = &mut self.network {
             network.service_changed(service);
+        }
+    }
+
+    /// Records that a service's aliases or virtual IPs may have changed.
+    pub fn service_names_changed(&mut self, service: ServiceId) {
+        if let Some(network) = &mut self.network {
+            network.names_changed(service);
         }
     }
 
@@ -221,11 +219,11 @@ impl Routes {
         self.service_of.get(&task).copied()
     }
 
-    /// Marks the member list, and all services with a task on the node, for recomputation.
+    /// Marks the member list, and the node's tasks, for recomputation.
     pub fn node_changed(&mut self, node: NodeId, store: &Store) {
         self.members_dirty = true;
         self.node_records_changed(node);
-        store.tasks_on(node).for_each(|task| self.service_changed(task.service));
+        store.tasks_on(node).for_each(|task| self.task_changed(task.id, store));
     }
 
     /// Marks the member list for recomputation. Must be called periodically, because the failure
@@ -279,10 +277,10 @@ impl Routes {
         self.has_unpublished_change |= direct_peers.is_some_and(|peers| self.router.set_direct_peers(peers));
         let table = network.table();
         if table.ingress != old_ingress {
-            self.dirty.extend(cluster.store.services().map(|service| service.id));
+            self.dirty_services.extend(cluster.store.services().map(|service| service.id));
         }
         let affected = ingress_changed.into_iter().flat_map(|node| cluster.store.tasks_on(node));
-        self.dirty.extend(affected.map(|task| task.service));
+        self.dirty_tasks.extend(affected.map(|task| (task.service, task.id)));
         if changes.iter().any(|change| matches!(change, Change::Ingress(_) | Change::Network(..))) {
             let internal = table.networks.values().filter(|subnet| subnet.internal).map(|subnet| subnet.prefix);
             let subnets =
@@ -297,17 +295,12 @@ impl Routes {
     }
 
     fn publish_route_table(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) {
-        // The data plane needs the down nodes only if a port is published.
-        let needs_members = |routes: &Routes| routes.members_dirty && !routes.router.table().ports.is_empty();
         let mut changed = std::mem::take(&mut self.has_unpublished_change);
-        if !changed && self.dirty.is_empty() && !needs_members(self) && !self.addresses_changed {
-            return;
-        }
-        for id in std::mem::take(&mut self.dirty) {
+        let services_changed = !self.dirty_services.is_empty();
+        for id in std::mem::take(&mut self.dirty_services) {
             let service = cluster.store.service(id).filter(|s| s.ports.iter().any(peer_routing::is_routed));
-            let tasks = service.map(|_| self.tasks_of(id)).unwrap_or_default();
-            let endpoints: Vec<Endpoint> =
-                tasks.into_iter().filter_map(|task| self.endpoint(task, cluster, worker)).collect();
+            let tasks = service.into_iter().flat_map(|_| cluster.store.tasks_of(id));
+            let endpoints: Vec<Endpoint> = tasks.filter_map(|task| self.endpoint(task, cluster, worker)).collect();
             let published = service.map(|s| ServicePorts {
                 created: s.created,
                 ports: &s.ports,
@@ -315,10 +308,19 @@ impl Routes {
             });
             changed |= self.router.update(id, &published.unwrap_or_default(), endpoints.into_iter());
         }
-        self.addresses_changed = false;
-        changed |= self.router.prune_draining_targets(&self.addresses);
-        self.log_port_conflicts(&cluster.store, outbox);
-        if needs_members(self) {
+        if services_changed {
+            self.log_port_conflicts(&cluster.store, outbox);
+        }
+        for (service, id) in std::mem::take(&mut self.dirty_tasks) {
+            let task = cluster.store.task(id).filter(|task| task.service == service);
+            let endpoint = task.and_then(|task| self.endpoint(task, cluster, worker));
+            changed |= self.router.update_task(service, id, endpoint);
+        }
+        for task in std::mem::take(&mut self.changed_addresses) {
+            changed |= self.router.prune_draining_targets(task, worker.address(task));
+        }
+        // The data plane needs the down nodes only if a port is published.
+        if self.members_dirty && !self.router.table().ports.is_empty() {
             self.members_dirty = false;
             let down = cluster.members.others().filter(|member| member.liveness == Liveness::Down);
             changed |= self.router.set_down_nodes(down.map(|member| member.node).collect());
@@ -330,19 +332,17 @@ impl Routes {
         }
     }
 
-    fn endpoint(&self, id: TaskId, cluster: &ClusterState, worker: &Worker) -> Option<Endpoint> {
-        let task = cluster.store.task(id)?;
+    fn endpoint(&self, task: &Task, cluster: &ClusterState, worker: &Worker) -> Option<Endpoint> {
         let node = task.node?;
-        let container = if node == self.me { worker.current_container(id) } else { None };
         let liveness = liveness_of(node, &cluster.members, self.unreachable());
         Some(Endpoint {
-            task: id,
+            task: task.id,
             node,
             node_addr: cluster.members.address(node)?,
             routable: peer_routing::is_routable(task, cluster.store.status_of(task), liveness),
             open_ports: peer_routing::open_ports(task, cluster.store.status_of(task), liveness),
             liveness,
-            local_ip: container.and_then(|c| c.address),
+            local_ip: worker.address(task.id),
             ingress_ip: self.network.as_ref().and_then(|network| network.ingress_ip(task)),
         })
     }
@@ -367,18 +367,11 @@ impl Routes {
         port_conflicts.map(|(key, first)| (key.0, port_conflict_message(*key, *first, store))).collect()
     }
 
-    /// Updates the addresses of the local containers and marks the affected services.
-    pub fn refresh_addresses(&mut self, worker: &Worker) {
-        let current = worker.addresses();
-        if current == self.addresses {
-            return;
-        }
-        let old = std::mem::replace(&mut self.addresses, current);
-        let changed = |task: &&TaskId| old.get(*task) != self.addresses.get(*task);
-        let changed: Vec<TaskId> = old.keys().chain(self.addresses.keys()).filter(changed).copied().collect();
-        self.addresses_changed = true;
-        for task in changed {
-            self.dirty.extend(self.service_of.get(&task));
+    /// Records that the address of a local task's container has changed.
+    pub fn address_changed(&mut self, task: TaskId) {
+        self.changed_addresses.insert(task);
+        if let Some(service) = self.service_of(task) {
+            self.mark_task(service, task);
         }
     }
 

@@ -1,13 +1,14 @@
-//! Incremental maintenance of the network table. Only services and nodes whose inputs have changed
-//! are recomputed.
+//! Incremental maintenance of the network table. Only the tasks, services and nodes whose inputs
+//! have changed are recomputed.
 
 use super::liveness_of;
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
+use crate::multiset::Multiset;
 use crate::outbox::Outbox;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{NetworkSpec, Subnet, overlaps};
-use peer_model::record::{Key, RevisionId};
+use peer_model::record::{Hlc, Key, RevisionId};
 use peer_model::spec::ServiceSpec;
 use peer_model::spec::template::{self, TemplateContext};
 use peer_model::task::Task;
@@ -34,15 +35,33 @@ pub struct NetworkRoutes {
     /// its own replicas are reachable there.
     ingress_nodes: BTreeSet<NodeId>,
     /// The tasks that have addresses and have not finished.
-    tasks: BTreeSet<(ServiceId, TaskId)>,
+    tasks: BTreeMap<TaskId, AddressedTask>,
     /// The networks of those tasks that are on this node.
-    local_tasks: BTreeMap<TaskId, Vec<ObjectId>>,
-    /// The networks on which each service had names or addresses when it was last computed.
-    service_networks: BTreeMap<ServiceId, BTreeSet<ObjectId>>,
+    local_networks: Multiset<ObjectId>,
+    /// The revisions of those tasks that are live.
+    live_revisions: Multiset<(ServiceId, RevisionId)>,
+    /// The services that have names or addresses on each network.
+    network_users: Multiset<(ObjectId, ServiceId)>,
+    /// The networks on which each service had names when it was last computed.
+    named_networks: BTreeMap<ServiceId, Vec<ObjectId>>,
+    /// The services whose names and tasks must be recomputed.
     dirty_services: BTreeSet<ServiceId>,
+    /// The services whose names and virtual IPs must be recomputed.
+    dirty_names: BTreeSet<ServiceId>,
+    dirty_tasks: BTreeSet<(ServiceId, TaskId)>,
     dirty_nodes: BTreeSet<NodeId>,
     /// True if the settings, or the networks that this node uses, may have changed.
     networks_dirty: bool,
+}
+
+/// What a task adds to the multisets of [`NetworkRoutes`].
+#[derive(PartialEq)]
+struct AddressedTask {
+    service: ServiceId,
+    networks: Vec<ObjectId>,
+    is_local: bool,
+    /// The task's revision, if the task is live.
+    live_revision: Option<RevisionId>,
 }
 
 /// The result of [`NetworkRoutes::update`].
@@ -65,10 +84,14 @@ impl NetworkRoutes {
             unreachable: BTreeSet::new(),
             failure: None,
             ingress_nodes: BTreeSet::new(),
-            tasks: BTreeSet::new(),
-            local_tasks: BTreeMap::new(),
-            service_networks: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+            local_networks: Multiset::default(),
+            live_revisions: Multiset::default(),
+            network_users: Multiset::default(),
+            named_networks: BTreeMap::new(),
             dirty_services: BTreeSet::new(),
+            dirty_names: BTreeSet::new(),
+            dirty_tasks: BTreeSet::new(),
             dirty_nodes: BTreeSet::new(),
             networks_dirty: true,
         }
@@ -113,27 +136,42 @@ impl NetworkRoutes {
         address.filter(|ip| subnet.contains(ip) && self.ingress_nodes.contains(&node))
     }
 
-    /// Records that a task's record or status was changed or deleted. `old_service` is the service
-    /// that the task belonged to before.
-    pub fn task_changed(&mut self, id: TaskId, old_service: Option<ServiceId>, store: &Store) {
-        self.dirty_services.extend(old_service.filter(|service| self.tasks.remove(&(*service, id))));
+    /// Records that a task's record or status was changed or deleted.
+    pub fn task_changed(&mut self, id: TaskId, store: &Store) {
         let task = store.task(id).filter(|task| !task.addresses.is_empty() && !task.is_finished(store.status_of(task)));
-        if let Some(task) = task {
-            self.tasks.insert((task.service, id));
-            self.dirty_services.insert(task.service);
+        let new = task.map(|task| AddressedTask {
+            service: task.service,
+            networks: task.addresses.keys().copied().collect(),
+            is_local: task.node == Some(self.me),
+            live_revision: task.desired.is_live().then_some(task.revision),
+        });
+        let old = self.tasks.remove(&id);
+        self.dirty_tasks.extend(old.iter().chain(&new).map(|task| (task.service, id)));
+        if old != new {
+            new.iter().for_each(|task| self.count(task, true));
+            old.iter().for_each(|task| self.count(task, false));
         }
-        self.networks_dirty |= match task.filter(|task| task.node == Some(self.me)) {
-            Some(task) => {
-                let networks: Vec<ObjectId> = task.addresses.keys().copied().collect();
-                self.local_tasks.insert(id, networks.clone()) != Some(networks)
-            }
-            None => self.local_tasks.remove(&id).is_some(),
-        };
+        self.tasks.extend(new.map(|task| (id, task)));
     }
 
-    /// Marks a service for recomputation.
+    fn count(&mut self, task: &AddressedTask, is_added: bool) {
+        for network in &task.networks {
+            self.network_users.update((*network, task.service), is_added);
+            self.networks_dirty |= task.is_local && self.local_networks.update(*network, is_added);
+        }
+        if task.live_revision.is_some_and(|revision| self.live_revisions.update((task.service, revision), is_added)) {
+            self.dirty_names.insert(task.service);
+        }
+    }
+
+    /// Marks a service and all its tasks for recomputation.
     pub fn service_changed(&mut self, service: ServiceId) {
         self.dirty_services.insert(service);
+    }
+
+    /// Marks a service's names and virtual IPs for recomputation.
+    pub fn names_changed(&mut self, service: ServiceId) {
+        self.dirty_names.insert(service);
     }
 
     /// Marks a node's peer entry, blocks and standalone containers for recomputation.
@@ -166,7 +204,17 @@ impl NetworkRoutes {
             ingress_changed.extend(changed.then_some(node));
         }
         for service in std::mem::take(&mut self.dirty_services) {
-            self.update_service(service, cluster);
+            let tasks = cluster.store.tasks_of(service).filter(|task| self.tasks.contains_key(&task.id));
+            self.dirty_tasks.extend(tasks.map(|task| (service, task.id)));
+            self.dirty_names.insert(service);
+        }
+        for (service, id) in std::mem::take(&mut self.dirty_tasks) {
+            let task = cluster.store.task(id).filter(|task| task.service == service && self.tasks.contains_key(&id));
+            let input = task.and_then(|task| self.task_input(task, cluster));
+            self.builder.update_task(service, id, input.as_ref());
+        }
+        for service in std::mem::take(&mut self.dirty_names) {
+            self.update_names(service, cluster);
         }
         let direct_peers = peers_dirty.then(|| self.direct_peers(cluster));
         NetworkUpdate { changes: self.builder.take_changes(), ingress_changed, direct_peers }
@@ -203,7 +251,7 @@ impl NetworkRoutes {
         self.builder.set_transport(has_settings.then_some(transport));
 
         let attached = store.attachments(self.me).into_iter().flat_map(|attachments| &attachments.networks);
-        let used: BTreeSet<ObjectId> = self.local_tasks.values().flatten().chain(attached).copied().collect();
+        let used: BTreeSet<ObjectId> = self.local_networks.values().chain(attached).copied().collect();
         let mut subnets: Vec<&Subnet> =
             used.iter().filter(|id| **id != self.ingress).filter_map(|id| store.subnet(*id)).collect();
         // Until the leader repairs overlapping subnets, only the older network is connected.
@@ -219,8 +267,10 @@ impl NetworkRoutes {
 
         let changed = self.builder.set_networks(ingress, &networks);
         if !changed.is_empty() {
-            let affected = self.service_networks.iter().filter(|(_, networks)| !networks.is_disjoint(&changed));
-            self.dirty_services.extend(affected.map(|(service, _)| *service));
+            for network in changed {
+                let users = self.network_users.counts_from((network, ServiceId::from_u128(0))).map(|(user, _)| *user);
+                self.dirty_services.extend(users.take_while(|user| user.0 == network).map(|(_, service)| service));
+            }
             self.dirty_nodes.extend(store.nodes());
         }
     }
@@ -235,15 +285,14 @@ impl NetworkRoutes {
         })
     }
 
-    fn update_service(&mut self, id: ServiceId, cluster: &ClusterState) {
+    fn update_names(&mut self, id: ServiceId, cluster: &ClusterState) {
         let store = &cluster.store;
-        let all = (id, TaskId::from_u128(0))..=(id, TaskId::from_u128(u128::MAX));
-        let tasks: Vec<&Task> = self.tasks.range(all).filter_map(|(_, task)| store.task(*task)).collect();
-
         // The names of an old revision resolve until its last task has been replaced.
         let mut names: BTreeMap<ObjectId, Vec<&str>> = BTreeMap::new();
         if let Some(service) = store.service(id) {
-            let live = tasks.iter().filter(|task| task.desired.is_live()).map(|task| task.revision);
+            let oldest = RevisionId { hlc: Hlc(0), author: NodeId::from_u128(0) };
+            let live = self.live_revisions.counts_from((id, oldest)).map(|(entry, _)| *entry);
+            let live = live.take_while(|entry| entry.0 == id).map(|(_, revision)| revision);
             let revisions: BTreeSet<RevisionId> = live.chain([store.effective_revision(service)]).collect();
             let specs = revisions.into_iter().filter_map(|revision| cluster.specs.get(revision));
             for reference in specs.flat_map(|spec| &spec.task.container.networks) {
@@ -252,16 +301,15 @@ impl NetworkRoutes {
                 names.extend(reference.aliases.iter().map(String::as_str));
             }
         }
-        let addressed = tasks.iter().flat_map(|task| task.addresses.keys());
-        let networks: BTreeSet<ObjectId> = names.keys().chain(addressed).copied().collect();
-        let tasks = tasks.into_iter().filter_map(|task| self.task_input(task, cluster)).collect();
-        let virtual_ips = store.virtual_ips(id).map(|record| &record.addresses);
-        self.builder.update_service(id, &ServiceInput { names, virtual_ips, tasks });
-        if networks.is_empty() {
-            self.service_networks.remove(&id);
-        } else {
-            self.service_networks.insert(id, networks);
+        for network in self.named_networks.remove(&id).unwrap_or_default() {
+            self.network_users.update((network, id), false);
         }
+        for network in names.keys() {
+            self.network_users.update((*network, id), true);
+            self.named_networks.entry(id).or_default().push(*network);
+        }
+        let virtual_ips = store.virtual_ips(id).map(|record| &record.addresses);
+        self.builder.update_service(id, &ServiceInput { names, virtual_ips });
     }
 
     fn task_input<'a>(&self, task: &'a Task, cluster: &ClusterState) -> Option<TaskInput<'a>> {

@@ -45,7 +45,10 @@ fn ingress_address_is_routed_before_task_is_reported_running() {
     let task = node.core.cluster.store.tasks().next().unwrap();
     let from = std::net::SocketAddrV4::new(task.addresses[&ObjectId::ingress(node.core.cluster.id)], 5000);
     let expected = BTreeMap::from([((spec::Protocol::Tcp, from), "172.17.0.2:5000".parse().unwrap())]);
-    assert_eq!(node.core.routes.router_table().ingress_targets, expected);
+    assert_eq!(
+        node.core.routes.router_table().ingress_targets.clone().into_iter().collect::<BTreeMap<_, _>>(),
+        expected
+    );
 }
 
 /// Regression: an unsupported port was accepted but never served.

@@ -117,7 +117,7 @@ async fn start_closing_server() -> (u16, Arc<AtomicUsize>) {
 fn table_with_protocol(protocol: AppProtocol, published: u16, targets: &[u16]) -> Arc<RouteTable> {
     let mut table = (*table(published, targets)).clone();
     let options = PortOptions { protocol, ..PortOptions::default() };
-    table.options = BTreeMap::from([((Protocol::Tcp, published), options)]);
+    table.options = BTreeMap::from([((Protocol::Tcp, published), options)]).into();
     Arc::new(table)
 }
 
@@ -278,7 +278,9 @@ async fn open_request_delays_drain_until_response() {
     });
     within("the request to reach its replica", a.is_blocked.wait_for(|is_blocked| *is_blocked)).await.unwrap();
     let mut updated = (*http_table(port, &[a.port, b.port])).clone();
-    updated.ports.values_mut().for_each(|backends| *backends = backends[1..].into());
+    for (port, backends) in updated.ports.clone() {
+        updated.ports.insert(port, backends.iter().skip(1).cloned().collect());
+    }
     mesh.plane.apply(2, Arc::new(updated));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     mesh.plane.await_drained(TaskId::from_u128(1), true);

@@ -98,7 +98,8 @@ const MAX_EVENTS: usize = 64;
 /// The nftables data plane, with a userspace data plane as its fallback.
 pub struct KernelDataPlane {
     userspace: UserspaceDataPlane,
-    tables: mpsc::UnboundedSender<(u64, Arc<RouteTable>)>,
+    /// The latest table and its version. A table that is replaced before it is applied is skipped.
+    tables: watch::Sender<(u64, Arc<RouteTable>)>,
     drains: mpsc::UnboundedSender<(TaskId, bool)>,
     writer: Arc<RuleWriter>,
     backends_by_port: Arc<std::sync::Mutex<BackendsByPort>>,
@@ -148,7 +149,7 @@ impl KernelDataPlane {
         let removed_targets = previous_targets.map(|target| (target, Instant::now())).collect();
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
         let userspace = UserspaceDataPlane::start_with(bind, tunnels, event_sender, stop.clone(), true);
-        let (tables, table_queue) = mpsc::unbounded_channel();
+        let (tables, latest_table) = watch::channel((0, Arc::default()));
         let (drains, drain_queue) = mpsc::unbounded_channel();
         let writer = Arc::new(RuleWriter { config, lock: Mutex::new(Some(lock)) });
         let backends_by_port: Arc<std::sync::Mutex<BackendsByPort>> = Arc::default();
@@ -185,7 +186,7 @@ impl KernelDataPlane {
             pending_tables: Vec::new(),
             draining: BTreeMap::new(),
         };
-        tokio::spawn(reconciler.run(table_queue, drain_queue, userspace_events, stop));
+        tokio::spawn(reconciler.run(latest_table, drain_queue, userspace_events, stop));
         Ok(Self { userspace, tables, drains, writer, backends_by_port, target_index })
     }
 }
@@ -193,8 +194,7 @@ impl KernelDataPlane {
 impl DataPlane for KernelDataPlane {
     fn apply(&self, version: u64, table: Arc<RouteTable>) {
         self.userspace.apply(version, table.clone());
-        // Sending fails only after shutdown, when no caller waits for the result.
-        let _ = self.tables.send((version, table));
+        self.tables.send_replace((version, table));
     }
 
     fn await_drained(&self, task: TaskId, deregistered_everywhere: bool) {
@@ -371,7 +371,7 @@ struct Reconciler {
 impl Reconciler {
     async fn run(
         mut self,
-        mut tables: mpsc::UnboundedReceiver<(u64, Arc<RouteTable>)>,
+        mut tables: watch::Receiver<(u64, Arc<RouteTable>)>,
         mut drains: mpsc::UnboundedReceiver<(TaskId, bool)>,
         mut userspace_events: mpsc::Receiver<MeshEvent>,
         stop: CancellationToken,
@@ -382,12 +382,10 @@ impl Reconciler {
             let needs_poll = !self.pending_tables.is_empty() || !self.draining.is_empty() || self.has_stale_udp_flows;
             tokio::select! {
                 () = stop.cancelled() => return,
-                next = tables.recv() => {
-                    let Some(mut next) = next else { return };
-                    while let Ok(newer) = tables.try_recv() {
-                        next = newer;
-                    }
-                    self.apply_table(next.0, next.1).await;
+                changed = tables.changed() => {
+                    let Ok(()) = changed else { return };
+                    let (version, table) = tables.borrow_and_update().clone();
+                    self.apply_table(version, table).await;
                     next_poll = Instant::now() + FIRST_POLL_DELAY;
                 }
                 task = drains.recv() => {
@@ -603,11 +601,12 @@ impl Reconciler {
             let backends = self.table.ports.get(port).into_iter().flat_map(|backends| backends.iter());
             let current: BTreeMap<TaskId, Backend> = backends.map(|backend| (backend.task, backend.clone())).collect();
             // Forget a removed backend whose address now belongs to another task.
-            let current_addrs: Vec<_> = current.values().map(|backend| (&backend.address, backend.target)).collect();
+            let current_addrs: BTreeSet<_> =
+                current.values().map(|backend| (&backend.address, backend.target)).collect();
             recorded.retain(|task, backend| {
-                current.contains_key(task) || !current_addrs.contains(&(&backend.address, backend.target))
+                !current.contains_key(task) && !current_addrs.contains(&(&backend.address, backend.target))
             });
-            while recorded.keys().filter(|task| !current.contains_key(task)).count() > MAX_DEREGISTERED_PER_PORT {
+            while recorded.len() > MAX_DEREGISTERED_PER_PORT {
                 recorded.pop_first();
             }
             recorded.extend(current);

@@ -15,7 +15,7 @@ use super::ranges;
 pub use peer_linux::conntrack::{MARK, Target};
 use peer_model::network::{BRIDGE_PREFIX, INGRESS_INTERFACE, Ipv4Net};
 use peer_model::spec::{PortOptions, Protocol};
-use peer_routing::{Backend, BackendAddress, Port, RouteTable, Subnets};
+use peer_routing::{Backend, BackendAddress, Backends, Port, RouteTable, Subnets};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -62,7 +62,7 @@ pub struct Rules {
 /// Returns the DNAT targets for `port`, or `None` if the userspace listener must handle it. That is
 /// the case for SCTP, for a port without replicas, and if the kernel cannot reach every replica,
 /// for example because one needs a tunnel.
-pub fn dnat_targets(port: Port, backends: &[Backend], direct_peers: &BTreeSet<Ipv4Addr>) -> Option<Vec<SocketAddrV4>> {
+pub fn dnat_targets(port: Port, backends: &Backends, direct_peers: &BTreeSet<Ipv4Addr>) -> Option<Vec<SocketAddrV4>> {
     if port.0 == Protocol::Sctp {
         return None;
     }
@@ -114,7 +114,7 @@ impl Rules {
     pub fn from_table(table: &RouteTable, config: &RuleConfig, host: HostState) -> Self {
         let HostState { open_ports, host_ports, blocked_peers, routes } = host;
         let direct_peers = &*table.direct_peers - &blocked_peers;
-        let targets = |port: &Port, backends: &[Backend]| {
+        let targets = |port: &Port, backends: &Backends| {
             if table.ranges.contains_key(port) {
                 // No listener can take over, so use the replicas that the kernel can reach.
                 return Some(backends.iter().filter_map(dnat_target).collect());
@@ -136,7 +136,7 @@ impl Rules {
             ranges: table.ranges.clone(),
             host_ports,
             ingress_targets: ingress_targets.collect(),
-            ingress_ranges: table.ingress_ranges.clone(),
+            ingress_ranges: table.ingress_ranges.clone().into_iter().collect(),
             direct_peers: BTreeSet::clone(&table.direct_peers),
             subnets: table.subnets.clone(),
             hairpin_subnets: local_addrs.filter_map(|addr| connected_subnet(*addr.ip(), &routes)).collect(),
@@ -473,7 +473,8 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
 
     #[test]
     fn kernel_forwards_port_only_if_it_reaches_every_replica() {
-        let dnat_targets = |port, backends: &[Backend]| dnat_targets(port, backends, &BTreeSet::new());
+        let dnat_targets =
+            |port, backends: &[Backend]| dnat_targets(port, &backends.iter().cloned().collect(), &BTreeSet::new());
         let backends = [local(2), remote(3, REMOTE_IP)];
         let addrs: Vec<SocketAddrV4> = ["172.17.0.2:80", "10.192.0.3:80"].map(|text| text.parse().unwrap()).into();
         assert_eq!(dnat_targets(WEB, &backends), Some(addrs));
@@ -488,16 +489,17 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
     fn rendered_rules_match_snapshot_and_parse_back() {
         let ingress_port = (Protocol::Tcp, SocketAddrV4::new(Ipv4Addr::new(10, 192, 0, 2), 80));
         let table = RouteTable {
-            ports: BTreeMap::from([
-                (WEB, [local(2), remote(3, REMOTE_IP)].into()),
+            ports: FromIterator::from_iter([
+                (WEB, Backends::from([local(2), remote(3, REMOTE_IP)])),
                 (DNS, [local(2)].into()),
                 ((Protocol::Tcp, 9001), [local(2)].into()),
             ]),
             local_targets: BTreeMap::from([(
                 (TaskId::from_u128(2), (Protocol::Tcp, 80)),
                 SocketAddr::from(([172, 17, 0, 2], 80)),
-            )]),
-            ingress_targets: BTreeMap::from([(ingress_port, SocketAddr::from(([172, 17, 0, 2], 80)))]),
+            )])
+            .into(),
+            ingress_targets: BTreeMap::from([(ingress_port, SocketAddr::from(([172, 17, 0, 2], 80)))]).into(),
             subnets: Subnets {
                 ingress: "10.192.0.0/20".parse().ok(),
                 internal: BTreeSet::from(["10.192.16.0/20".parse().unwrap()]),

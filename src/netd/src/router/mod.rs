@@ -167,8 +167,15 @@ impl Router {
             Change::Ingress(_) => {
                 (self.is_guard_current, self.are_links_current, self.are_routes_known) = (false, false, false);
             }
-            Change::Transport(_) | Change::Name(..) => {}
+            Change::Transport(_) | Change::Name(..) | Change::NameAddress { .. } | Change::Backend { .. } => {}
         }
+    }
+
+    /// Records that a [`Change::Backend`] is about to be applied to `table`. Only the first change
+    /// before each [`Router::sync`] copies the backends.
+    pub fn record_backends(&mut self, virtual_ip: Ipv4Addr, table: &NetworkTable) {
+        let prefix = Ipv4Net::from(virtual_ip);
+        self.changed_addresses.entry(prefix).or_insert_with(|| target(table, &prefix).cloned());
     }
 
     /// Sets the path MTUs that are below the default.

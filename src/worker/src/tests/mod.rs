@@ -115,6 +115,8 @@ struct Harness {
     /// Whether deregistration and draining are confirmed immediately.
     pub auto_confirm_routing: bool,
     next_first_op_id: u64,
+    /// The addresses as of each task's last [`Output::AddressChanged`].
+    addresses: BTreeMap<TaskId, Option<IpAddr>>,
 }
 
 impl Harness {
@@ -145,6 +147,7 @@ impl Harness {
             previous_statuses: BTreeMap::new(),
             auto_confirm_routing: true,
             next_first_op_id: 1 << 32,
+            addresses: BTreeMap::new(),
         }
     }
 
@@ -186,6 +189,7 @@ impl Harness {
     pub fn restart_agent(&mut self) {
         self.worker = Worker::new(OWNER, "host7".to_owned(), self.next_first_op_id, self.mono);
         self.next_first_op_id += 1 << 32;
+        self.addresses.clear();
         self.agent_started_at = self.mono;
         self.engine.agent_died();
         for (task, assignment) in self.assignments.clone() {
@@ -217,7 +221,7 @@ impl Harness {
             self.mono = self.mono.max(next);
             if self.engine.next_event_time().is_some_and(|at| at <= self.mono) {
                 let Some(event) = self.engine.poll_event(self.mono) else { continue };
-                self.worker.handle_engine(event, self.now());
+                self.handle_engine(event);
             } else {
                 self.worker.handle_deadline(self.now());
                 assert!(
@@ -228,6 +232,39 @@ impl Harness {
             self.process_outputs();
         }
         self.mono = end;
+    }
+
+    /// Passes an event to the worker. After a listing, asserts that the tasks that the worker
+    /// skipped have nothing to do.
+    fn handle_engine(&mut self, event: EngineEvent) {
+        let is_later_listing = matches!(event, EngineEvent::Observed(_)) && self.worker.containers_listed;
+        let (watchers, before) = (self.worker.index.listing_watchers().clone(), self.worker.containers.clone());
+        self.worker.handle_engine(event, self.now());
+        let due = self.worker.index.due(self.mono);
+        let is_skipped = |task: &TaskId| {
+            !watchers.contains(task) && !due.contains(task) && before.get(task) == self.worker.containers.get(task)
+        };
+        let skipped: Vec<_> = self.worker.tasks.keys().copied().filter(|t| is_later_listing && is_skipped(t)).collect();
+        for task in skipped {
+            let progress = |worker: &Worker| {
+                let state = worker.tasks.get(&task).map(|machine| (machine.step, machine.needs_listing()));
+                (state, worker.outbox.queue.len())
+            };
+            let before = progress(&self.worker);
+            self.worker.advance(task, self.now(), TaskMachine::handle_listing);
+            assert_eq!(progress(&self.worker), before, "the listing should have advanced task {task}");
+        }
+    }
+
+    /// Asserts that the indexes match a scan of all tasks.
+    fn check_indexes(&self) {
+        let Worker { tasks, containers, index, orphans, .. } = &self.worker;
+        assert_eq!(index.next_timer(), tasks.values().filter_map(|machine| machine.next_timer()).min());
+        assert_eq!(index.needs_listing(), tasks.values().any(|machine| machine.needs_listing()));
+        assert!(orphans.iter().eq(containers.keys().filter(|task| !tasks.contains_key(task))));
+        for task in tasks.keys().chain(self.addresses.keys()) {
+            assert_eq!(self.addresses.get(task).copied().flatten(), self.worker.address(*task));
+        }
     }
 
     fn process_outputs(&mut self) {
@@ -252,8 +289,10 @@ impl Harness {
                     }
                 }
                 Output::EngineState { state, .. } => self.engine_states.push(state),
+                Output::AddressChanged(task) => _ = self.addresses.insert(task, self.worker.address(task)),
             }
         }
+        self.check_indexes();
     }
 
     /// Asserts that a serving task with a published port is deregistered and drained before it is

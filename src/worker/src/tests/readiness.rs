@@ -14,6 +14,7 @@ fn other(phase: TaskPhase, open: &[u16]) -> TaskStatus {
 }
 
 fn assignment_beside(others: &[TaskStatus], desired: DesiredState, spec: ServiceSpec) -> Assignment {
+    let others: Vec<_> = others.iter().filter_map(ServedPorts::of).collect();
     Assignment { readiness: ReadinessPorts::new(&spec.ports, others.iter()), ..assignment(1, desired, spec) }
 }
 

@@ -21,7 +21,9 @@ fn ingress_network_reaches_only_ingress_targets() {
 
     // A replica's refusal must reach the other node, which then selects another replica.
     let mut closed = RouteTable::clone(&table(&[ONE]));
-    closed.ingress_targets.values_mut().for_each(|addr| addr.set_port(82));
+    for (from, to) in closed.ingress_targets.clone() {
+        closed.ingress_targets.insert(from, SocketAddr::new(to.ip(), 82));
+    }
     agent.apply_table(2, closed.into());
     assert_eq!(other.read_greeting(ONE_INGRESS, 80), REFUSED);
 
@@ -81,7 +83,7 @@ fn restarted_agent_keeps_ingress_targets_until_it_has_found_its_containers() {
 
     let mut agent = node.run(Node::start);
     let started = std::time::Instant::now();
-    let incomplete = RouteTable { ingress_targets: BTreeMap::new(), ..RouteTable::clone(&table(&[OTHER])) };
+    let incomplete = RouteTable { ingress_targets: Default::default(), ..RouteTable::clone(&table(&[OTHER])) };
     agent.apply_table(1, incomplete.into());
     assert!(started.elapsed() >= ADOPTION_TIMEOUT / 2, "the adopted rules were replaced too early");
     assert_eq!(other.read_greeting(ONE_INGRESS, 80), REFUSED);

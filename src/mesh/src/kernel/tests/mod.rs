@@ -212,13 +212,15 @@ fn table(replicas: &[Ipv4Addr]) -> Arc<RouteTable> {
     let local =
         local.map(|(ip, protocol, target)| ((task(ip), (protocol, target)), SocketAddr::new(ip.into(), target)));
     Arc::new(RouteTable {
-        ports: BTreeMap::from([
+        ports: BTreeMap::<_, peer_routing::Backends>::from([
             (WEB, replicas.iter().map(|ip| backend(*ip, 80)).collect()),
             (DNS, [backend(ONE, 53)].into()),
-        ]),
-        local_targets: local.into(),
+        ])
+        .into(),
+        local_targets: local.into_iter().collect(),
         ingress_targets: [((Protocol::Tcp, SocketAddrV4::new(ONE_INGRESS, 80)), SocketAddr::new(ONE.into(), 80))]
-            .into(),
+            .into_iter()
+            .collect(),
         subnets: Subnets { ingress: "10.192.0.0/24".parse().ok(), internal: BTreeSet::new() },
         ..RouteTable::default()
     })

@@ -1,0 +1,164 @@
+//! The replicas behind one service's virtual IPs and names.
+//!
+//! A virtual IP leads to the ready replicas on the nodes with the best liveness. Doubt about a node
+//! therefore never leaves it without backends.
+//!
+//! DNS lists all ready replicas, because clients use it to find their peers. It omits those on
+//! suspect nodes if there are others. An agent that restarts does not change the list.
+//!
+//! The replicas of a clustered application may look for each other before they listen. So DNS also
+//! lists the service's *first replicas* while their ports are closed. A task that an update or a
+//! scale-up adds beside ready tasks is not listed, because it would fail their clients' requests.
+
+use super::names::{NameClaims, NameRank};
+use super::ranked_set::RankedSet;
+use crate::table::Name;
+use peer_model::ids::{ObjectId, TaskId};
+use peer_model::node::Liveness;
+use peer_model::time::WallTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::ops::Bound::{Excluded, Included};
+
+/// A task that is ready, or is waiting for its ports.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Replica {
+    /// The liveness of the task's node if the task is ready, and `None` if it is waiting.
+    pub ready_on: Option<Liveness>,
+    /// Decides whether the task is one of the first replicas.
+    pub seniority: Seniority,
+    /// The task's addresses on the networks that this node uses.
+    pub addresses: Vec<(ObjectId, Ipv4Addr)>,
+}
+
+/// Orders tasks so that the first replicas come before all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Seniority {
+    /// True if the task replaces another.
+    pub is_replacement: bool,
+    /// When the task was created.
+    pub created: WallTime,
+}
+
+/// The replicas of one service.
+#[derive(Debug, Default)]
+pub struct Replicas {
+    tasks: BTreeMap<TaskId, Replica>,
+    /// The creation times of the ready tasks.
+    ready_created: RankedSet<WallTime, ()>,
+    waiting: BTreeSet<(Seniority, TaskId)>,
+    networks: BTreeMap<ObjectId, NetworkReplicas>,
+}
+
+/// A service's replicas on one network.
+#[derive(Debug, Default)]
+pub struct NetworkReplicas {
+    /// The service's virtual IP.
+    pub virtual_ip: Option<Ipv4Addr>,
+    /// The winners are the backends of the virtual IP.
+    pub backends: RankedSet<Liveness, Ipv4Addr>,
+    /// The addresses that have joined or left the backends. The table builder clears this.
+    pub changed_backends: BTreeSet<Ipv4Addr>,
+    /// The names that list the winners of `ready` and `first`.
+    list_names: BTreeSet<Name>,
+    /// The ready replicas, ranked by whether their node is suspect.
+    ready: RankedSet<bool, Ipv4Addr>,
+    /// The first replicas that are not ready.
+    first: RankedSet<(), Ipv4Addr>,
+}
+
+impl NetworkReplicas {
+    /// Replaces the names that list the replicas.
+    pub fn set_list_names(&mut self, new: BTreeSet<Name>, names: &mut NameClaims) {
+        for name in self.list_names.symmetric_difference(&new) {
+            for address in self.ready.winners().chain(self.first.winners()) {
+                names.update(name, NameRank::Service, Some(address), new.contains(name));
+            }
+        }
+        self.list_names = new;
+    }
+
+    fn update_list(&self, changes: Vec<(Ipv4Addr, bool)>, names: &mut NameClaims) {
+        for (address, is_added) in changes {
+            self.list_names.iter().for_each(|name| names.update(name, NameRank::Service, Some(address), is_added));
+        }
+    }
+}
+
+impl Replicas {
+    /// Returns the replicas on each network.
+    pub fn networks(&mut self) -> &mut BTreeMap<ObjectId, NetworkReplicas> {
+        &mut self.networks
+    }
+
+    /// Drops the networks without replicas and names. Returns true if nothing is left.
+    pub fn prune(&mut self) -> bool {
+        self.networks
+            .retain(|_, on| !on.list_names.is_empty() || on.ready.best().is_some() || on.first.best().is_some());
+        self.networks.is_empty() && self.tasks.is_empty()
+    }
+
+    /// Replaces or removes one replica.
+    pub fn update(&mut self, task: TaskId, new: Option<Replica>, names: &mut NameClaims) {
+        if self.tasks.get(&task) == new.as_ref() {
+            return;
+        }
+        let (old, old_limit) = (self.tasks.remove(&task), self.first_replica_limit());
+        if let Some(old) = &old
+            && self.waiting.remove(&(old.seniority, task))
+            && old.seniority <= old_limit
+        {
+            count_first(&mut self.networks, old, false, names);
+        }
+        // Adding first keeps an unchanged best rank from disappearing in between.
+        new.iter().for_each(|new| self.count_ready(new, true, names));
+        old.iter().for_each(|old| self.count_ready(old, false, names));
+
+        let (limit, last_id) = (self.first_replica_limit(), TaskId::from_u128(u128::MAX));
+        let between = (Excluded((limit.min(old_limit), last_id)), Included((limit.max(old_limit), last_id)));
+        for replica in self.waiting.range(between).filter_map(|(_, other)| self.tasks.get(other)) {
+            count_first(&mut self.networks, replica, limit > old_limit, names);
+        }
+
+        let Some(new) = new else { return };
+        if new.ready_on.is_none() {
+            self.waiting.insert((new.seniority, task));
+            if new.seniority <= limit {
+                count_first(&mut self.networks, &new, true, names);
+            }
+        }
+        self.tasks.insert(task, new);
+    }
+
+    /// Returns the highest seniority that a first replica can have.
+    fn first_replica_limit(&self) -> Seniority {
+        match self.ready_created.best() {
+            Some(oldest) => Seniority { is_replacement: false, created: oldest },
+            None => Seniority { is_replacement: true, created: WallTime(u64::MAX) },
+        }
+    }
+
+    fn count_ready(&mut self, replica: &Replica, is_added: bool, names: &mut NameClaims) {
+        let Some(liveness) = replica.ready_on else { return };
+        self.ready_created.update(replica.seniority.created, (), is_added);
+        for (network, address) in &replica.addresses {
+            let on = self.networks.entry(*network).or_default();
+            on.changed_backends.extend(on.backends.update(liveness, *address, is_added).into_iter().map(|(ip, _)| ip));
+            let changes = on.ready.update(liveness == Liveness::Suspect, *address, is_added);
+            on.update_list(changes, names);
+        }
+    }
+}
+
+fn count_first(
+    networks: &mut BTreeMap<ObjectId, NetworkReplicas>,
+    replica: &Replica,
+    is_added: bool,
+    names: &mut NameClaims,
+) {
+    for (network, address) in &replica.addresses {
+        let on = networks.entry(*network).or_default();
+        let changes = on.first.update((), *address, is_added);
+        on.update_list(changes, names);
+    }
+}

@@ -1,0 +1,69 @@
+//! The backends of one published port.
+
+use crate::Backend;
+use imbl::OrdMap;
+use peer_model::ids::TaskId;
+use std::sync::Arc;
+
+/// A set of backends, ordered by task id. Cloning takes constant time, and a lookup or a change
+/// takes logarithmic time.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Backends(OrdMap<TaskId, Arc<Backend>>);
+
+impl Backends {
+    /// Returns the number of backends.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns true if there is no backend.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the backend of `task`.
+    pub fn get(&self, task: TaskId) -> Option<&Backend> {
+        self.0.get(&task).map(Arc::as_ref)
+    }
+
+    /// Returns true if `task` is a backend.
+    pub fn contains(&self, task: TaskId) -> bool {
+        self.0.contains_key(&task)
+    }
+
+    /// Iterates over the backends in order.
+    pub fn iter(&self) -> impl Iterator<Item = &Backend> {
+        self.0.values().map(Arc::as_ref)
+    }
+
+    /// Iterates over all backends once. It starts after `previous`, which need not be a backend, and
+    /// wraps around.
+    pub fn iter_after(&self, previous: Option<TaskId>) -> impl Iterator<Item = &Backend> {
+        let after = move |task: Option<TaskId>| {
+            let first_id = TaskId::from_u128(task.map_or(0, |task| task.as_u128().wrapping_add(1)));
+            let next = self.0.get_next(&first_id).map(|(_, backend)| backend);
+            next.or_else(|| self.0.get_min().map(|(_, backend)| backend)).map(Arc::as_ref)
+        };
+        std::iter::successors(after(previous), move |backend| after(Some(backend.task))).take(self.len())
+    }
+
+    pub(crate) fn insert(&mut self, backend: Backend) {
+        self.0.insert(backend.task, Arc::new(backend));
+    }
+
+    pub(crate) fn remove(&mut self, task: TaskId) {
+        self.0.remove(&task);
+    }
+}
+
+impl FromIterator<Backend> for Backends {
+    fn from_iter<I: IntoIterator<Item = Backend>>(backends: I) -> Self {
+        Self(backends.into_iter().map(|backend| (backend.task, Arc::new(backend))).collect())
+    }
+}
+
+impl<const N: usize> From<[Backend; N]> for Backends {
+    fn from(backends: [Backend; N]) -> Self {
+        backends.into_iter().collect()
+    }
+}

@@ -1,0 +1,128 @@
+//! Indexes of the worker's tasks: by timer, by engine operation and by volume.
+//!
+//! Each task's [`IndexKeys`] are derived from its state machine after every step, so the state
+//! machine itself maintains no index.
+
+use super::state_machine::TaskMachine;
+use peer_model::engine::{ObservedContainer, OpId};
+use peer_model::ids::TaskId;
+use peer_model::time::MonoTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The indexed properties of one task. The default value is in no index.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct IndexKeys {
+    /// The address of the current container.
+    pub address: Option<IpAddr>,
+    timer: Option<MonoTime>,
+    op: Option<OpId>,
+    needs_listing: bool,
+    watches_listings: bool,
+    may_need_permit: bool,
+    disconnect_timeout: Option<Duration>,
+    volumes: Vec<String>,
+}
+
+impl TaskMachine {
+    pub(super) fn index_keys(&self, containers: &BTreeMap<u32, ObservedContainer>) -> IndexKeys {
+        IndexKeys {
+            address: self.current_container(containers).and_then(|container| container.address),
+            timer: self.next_timer(),
+            op: self.pending_op.as_ref().map(|pending| pending.op),
+            needs_listing: self.needs_listing(),
+            watches_listings: self.watches_listings(containers),
+            may_need_permit: self.may_need_permit(),
+            disconnect_timeout: self.disconnect_timeout(),
+            volumes: self.assignment.as_ref().map(|assignment| assignment.volumes.clone()).unwrap_or_default(),
+        }
+    }
+}
+
+/// Finds tasks by their [`IndexKeys`].
+#[derive(Debug, Default)]
+pub(super) struct TaskIndex {
+    keys: BTreeMap<TaskId, IndexKeys>,
+    timers: BTreeSet<(MonoTime, TaskId)>,
+    ops: BTreeSet<(OpId, TaskId)>,
+    needs_listing: BTreeSet<TaskId>,
+    watches_listings: BTreeSet<TaskId>,
+    may_need_permit: BTreeSet<TaskId>,
+    disconnect_timeouts: BTreeSet<(Duration, TaskId)>,
+    volumes: BTreeSet<(String, TaskId)>,
+}
+
+impl TaskIndex {
+    /// Replaces the keys of a task, and returns the previous ones.
+    pub fn replace(&mut self, task: TaskId, new: IndexKeys) -> IndexKeys {
+        fn update<T: Ord>(set: &mut BTreeSet<T>, [old, new]: [Option<T>; 2]) {
+            if old != new {
+                if let Some(old) = old {
+                    set.remove(&old);
+                }
+                set.extend(new);
+            }
+        }
+        let old = self.keys.remove(&task).unwrap_or_default();
+        let both = [&old, &new];
+        update(&mut self.timers, both.map(|keys| keys.timer.zip(Some(task))));
+        update(&mut self.ops, both.map(|keys| keys.op.zip(Some(task))));
+        update(&mut self.needs_listing, both.map(|keys| keys.needs_listing.then_some(task)));
+        update(&mut self.watches_listings, both.map(|keys| keys.watches_listings.then_some(task)));
+        update(&mut self.may_need_permit, both.map(|keys| keys.may_need_permit.then_some(task)));
+        update(&mut self.disconnect_timeouts, both.map(|keys| keys.disconnect_timeout.zip(Some(task))));
+        if old.volumes != new.volumes {
+            old.volumes.iter().for_each(|name| _ = self.volumes.remove(&(name.clone(), task)));
+            self.volumes.extend(new.volumes.iter().map(|name| (name.clone(), task)));
+        }
+        if new != IndexKeys::default() {
+            self.keys.insert(task, new);
+        }
+        old
+    }
+
+    /// Returns the earliest timer of any task.
+    pub fn next_timer(&self) -> Option<MonoTime> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    /// Returns the tasks whose timer is due.
+    pub fn due(&self, now: MonoTime) -> Vec<TaskId> {
+        self.timers.iter().take_while(|(at, _)| *at <= now).map(|(_, task)| *task).collect()
+    }
+
+    /// Returns the task that is waiting for this operation.
+    pub fn task_of(&self, op: OpId) -> Option<TaskId> {
+        tasks_with(&self.ops, op).next()
+    }
+
+    /// Iterates over the tasks whose assignment lists the volume.
+    pub fn users_of(&self, volume: &str) -> impl Iterator<Item = TaskId> {
+        tasks_with(&self.volumes, volume.to_owned())
+    }
+
+    /// Returns true if any task is waiting for a new container listing.
+    pub fn needs_listing(&self) -> bool {
+        !self.needs_listing.is_empty()
+    }
+
+    /// Returns the tasks for which [`TaskMachine::watches_listings`] is true.
+    pub fn listing_watchers(&self) -> &BTreeSet<TaskId> {
+        &self.watches_listings
+    }
+
+    /// Returns the tasks for which [`TaskMachine::may_need_permit`] is true.
+    pub fn permit_candidates(&self) -> &BTreeSet<TaskId> {
+        &self.may_need_permit
+    }
+
+    /// Returns the shortest `stop-after-disconnect` timeout of any task.
+    pub fn disconnect_timeout(&self) -> Option<Duration> {
+        self.disconnect_timeouts.first().map(|(timeout, _)| *timeout)
+    }
+}
+
+fn tasks_with<K: Ord + Clone>(index: &BTreeSet<(K, TaskId)>, key: K) -> impl Iterator<Item = TaskId> {
+    index.range((key.clone(), TaskId::from_u128(0))..=(key, TaskId::from_u128(u128::MAX))).map(|(_, task)| *task)
+}
