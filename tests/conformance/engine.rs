@@ -158,6 +158,11 @@ impl<'a, D: EngineDriver> Harness<'a, D> {
                 self.observed = containers;
                 self.list_count += 1;
             }
+            EngineEvent::Changed(changes) => {
+                self.observed.retain(|container| !changes.contains_key(&container.task));
+                self.observed.extend(changes.into_values().flatten());
+                self.list_count += 1;
+            }
             other => panic!("unexpected event: {other:?}"),
         }
         None
@@ -402,7 +407,7 @@ pub fn outage_is_reported_once_and_driver_recovers(driver: &mut impl EngineDrive
     loop {
         match harness.driver.next() {
             EngineEvent::Unreachable(_) => break,
-            EngineEvent::Observed(_) => {}
+            EngineEvent::Observed(_) | EngineEvent::Changed(_) => {}
             other => panic!("{other:?}"),
         }
     }

@@ -210,6 +210,7 @@ pub struct Engine {
     reported_up: bool,
     /// When the next container list is sent, if one is scheduled.
     snapshot_at: Option<u64>,
+    last_listing: LastListing,
     images: BTreeSet<String>,
     last_address: u16,
     /// Random stream for this engine's latencies and failures.
@@ -241,6 +242,7 @@ impl Engine {
             last_op_number: 0,
             reported_up: false,
             snapshot_at: None,
+            last_listing: LastListing::default(),
             images: BTreeSet::new(),
             last_address: 0,
             rng: Rng::for_purpose(seed ^ (node as u64) << 32, "engine"),
@@ -261,7 +263,7 @@ impl Engine {
         self.busy_until.clear();
     }
 
-    fn snapshot(&self) -> EngineEvent {
+    fn snapshot(&self) -> Vec<ObservedContainer> {
         let observed = |(name, c): (&String, &Container)| ObservedContainer {
             name: name.clone(),
             id: c.id.clone(),
@@ -273,7 +275,7 @@ impl Engine {
             named_resources: String::new(),
             bound_ports: Vec::new(),
         };
-        EngineEvent::Observed(self.containers.iter().map(observed).collect())
+        self.containers.iter().map(observed).collect()
     }
 
     /// Returns the container with this name if it is running.
@@ -335,11 +337,19 @@ impl Engine {
     pub fn handle(&mut self, ctx: &mut Context, host: Host<'_>, event: EngineSimEvent) -> Option<EngineEvent> {
         match event {
             EngineSimEvent::Process(_) => {}
-            EngineSimEvent::Notify(generation, event) => return (host.generation == generation).then_some(*event),
+            EngineSimEvent::Notify(generation, _) if host.generation != generation => {}
+            EngineSimEvent::Notify(_, event) => {
+                if let EngineEvent::Observed(containers) = &*event {
+                    self.last_listing.replace(containers.iter().cloned());
+                }
+                return Some(*event);
+            }
             EngineSimEvent::Snapshot(generation) => {
                 self.snapshot_at = None;
                 let responds = self.reported_up && self.up && self.hung_until <= ctx.now;
-                return (responds && host.generation == generation).then(|| self.snapshot());
+                return (responds && host.generation == generation)
+                    .then(|| self.snapshot())
+                    .map(|containers| EngineEvent::Changed(self.last_listing.replace(containers)));
             }
             EngineSimEvent::PeriodicList(generation) => {
                 if host.generation == generation && host.core.is_some() {
@@ -387,7 +397,7 @@ impl Engine {
         }
         self.reported_up = true;
         let outlived = host.generation > 1 && self.containers.values().any(Container::is_running);
-        let snapshot = self.snapshot();
+        let snapshot = EngineEvent::Observed(self.snapshot());
         if outlived {
             ctx.coverage.hit("containers outlived an agent restart or an engine outage");
         }
@@ -616,7 +626,7 @@ impl Engine {
                 }
             },
             EngineOp::List => {
-                let snapshot = self.snapshot();
+                let snapshot = EngineEvent::Observed(self.snapshot());
                 host.schedule_in(ctx, 0, EngineSimEvent::Notify(host.generation, Box::new(snapshot)));
                 Ok(())
             }

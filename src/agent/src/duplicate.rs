@@ -114,7 +114,14 @@ impl RefusedAgent {
 
     /// Stops the running containers in a listing. They are not removed, so their data is kept.
     fn stop_containers(&self, event: EngineEvent, drivers: &Drivers) {
-        let (EngineEvent::Observed(containers), true) = (event, self.has_run_tasks) else { return };
+        let containers = match event {
+            EngineEvent::Observed(containers) if self.has_run_tasks => containers,
+            // Request the full list, so that a stop that has failed is repeated.
+            EngineEvent::Changed(_) if self.has_run_tasks => {
+                return drivers.engine.submit(UNTRACKED_OP, EngineOp::List);
+            }
+            _ => return,
+        };
         for container in containers.into_iter().filter(|c| matches!(c.state, ContainerState::Running { .. })) {
             let stop = EngineOp::Stop { name: container.name, signal: None, grace: DEFAULT_STOP_GRACE };
             drivers.engine.submit(UNTRACKED_OP, stop);

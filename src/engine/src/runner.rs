@@ -1,7 +1,7 @@
 //! Executor of the core's engine operations. Operations run concurrently, each with a timeout, and
 //! never block the agent's loop.
 //!
-//! The core relies on one ordering guarantee: an `Observed` event that follows an operation's
+//! The core relies on one ordering guarantee: a list of containers that follows an operation's
 //! `Done` event reflects that operation. See `Shared::complete` and the `watch` module.
 
 use super::Engine;
@@ -83,7 +83,7 @@ pub(super) struct Shared<E> {
     /// The channel to the agent's loop.
     pub events: mpsc::Sender<EngineEvent>,
     /// The number of completed operations that may have changed a container. The lock is held while
-    /// sending `Done` or `Observed`, which orders those events.
+    /// sending `Done` or a list, which orders those events.
     pub completed_ops: Mutex<u64>,
     /// Notified when an operation times out or cannot reach the engine. The watcher then pings the
     /// engine.

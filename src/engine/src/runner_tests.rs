@@ -242,7 +242,7 @@ async fn burst_of_changes_triggers_one_list() {
         harness.engine.notify_change();
         sleep(Duration::from_millis(1)).await;
     }
-    assert!(matches!(harness.next().await, EngineEvent::Observed(_)));
+    assert!(matches!(harness.next().await, EngineEvent::Changed(_)));
     sleep(Duration::from_secs(1)).await;
     assert_eq!(harness.engine.list_count(), before + 1);
 }
@@ -255,7 +255,7 @@ async fn first_start_triggers_list_immediately_and_later_starts_are_rate_limited
     let started_at = Instant::now();
     harness.handle.submit(OpId(1), start("a"));
     assert_eq!(harness.wait_for_result(1).await, Ok(()));
-    assert!(matches!(harness.next().await, EngineEvent::Observed(_)));
+    assert!(matches!(harness.next().await, EngineEvent::Changed(changes) if changes.len() == 1));
     assert!(started_at.elapsed() < Duration::from_millis(5), "{:?}", started_at.elapsed());
 
     let before = harness.engine.list_count();
@@ -272,11 +272,11 @@ async fn watcher_lists_periodically_without_events() {
     let mut harness = Harness::new();
     harness.expect_up().await;
     let started_at = Instant::now();
-    assert!(matches!(harness.next().await, EngineEvent::Observed(_)));
+    assert!(matches!(harness.next().await, EngineEvent::Changed(changes) if changes.is_empty()));
     assert_eq!(started_at.elapsed().as_secs(), 10);
 }
 
-/// Invariant: an `Observed` event after an operation's `Done` reflects that operation. Here every
+/// Invariant: a list after an operation's `Done` reflects that operation. Here every
 /// start completes during a list.
 #[tokio::test(start_paused = true)]
 async fn stale_list_is_not_delivered() {
@@ -284,7 +284,7 @@ async fn stale_list_is_not_delivered() {
     harness.expect_up().await;
     *harness.engine.list_latency.lock().unwrap() = Duration::from_millis(50);
     let mut done: BTreeSet<String> = BTreeSet::new();
-    let mut delivered = 0;
+    let (mut delivered, mut listed) = (0, std::collections::BTreeMap::new());
     for n in 0..200u64 {
         harness.engine.notify_change();
         harness.handle.submit(OpId(n), start(&n.to_string()));
@@ -295,9 +295,10 @@ async fn stale_list_is_not_delivered() {
                     result.unwrap();
                     done.insert(op.0.to_string());
                 }
-                EngineEvent::Observed(containers) => {
+                EngineEvent::Changed(changes) => {
                     delivered += 1;
-                    let names: BTreeSet<String> = containers.into_iter().map(|c| c.name).collect();
+                    listed.extend(changes);
+                    let names: BTreeSet<String> = listed.values().flatten().map(|c| c.name.clone()).collect();
                     assert!(done.is_subset(&names), "done {done:?}, observed {names:?}");
                 }
                 other => panic!("{other:?}"),

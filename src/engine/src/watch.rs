@@ -8,7 +8,7 @@
 use super::runner::Shared;
 use super::{ChangeStream, Engine};
 use futures_util::StreamExt;
-use peer_model::engine::{EngineEvent, EngineInfo, ObservedContainer, OpError, OpId};
+use peer_model::engine::{EngineEvent, EngineInfo, LastListing, ObservedContainer, OpError, OpId};
 use peer_runtime::clock::aligned_interval;
 use std::future::Future;
 use std::sync::Arc;
@@ -42,6 +42,7 @@ pub(super) struct Watcher<E> {
     list_requests: mpsc::UnboundedReceiver<OpId>,
     /// `List` operations that the next list completes.
     pending_lists: Vec<OpId>,
+    last_listing: LastListing,
     /// When the last list began.
     last_list_at: Instant,
     last_list_duration: Duration,
@@ -54,6 +55,7 @@ impl<E: Engine> Watcher<E> {
             shared,
             list_requests,
             pending_lists: Vec::new(),
+            last_listing: LastListing::default(),
             last_list_at: Instant::now(),
             last_list_duration: Duration::ZERO,
         }
@@ -221,11 +223,18 @@ impl<E: Engine> Watcher<E> {
     }
 
     async fn deliver(&mut self, info: Option<EngineInfo>, containers: Vec<ObservedContainer>) -> Result<(), OpError> {
+        // The difference is computed here, so that the agent's event loop handles only the changes.
+        let event = if info.is_some() || !self.pending_lists.is_empty() {
+            self.last_listing.replace(containers.iter().cloned());
+            EngineEvent::Observed(containers)
+        } else {
+            EngineEvent::Changed(self.last_listing.replace(containers))
+        };
         if let Some(info) = info {
             self.shared.set_down(None);
             self.send(EngineEvent::Reachable(info)).await;
         }
-        self.send(EngineEvent::Observed(containers)).await;
+        self.send(event).await;
         for op in std::mem::take(&mut self.pending_lists) {
             self.send(EngineEvent::Done { op, result: Ok(()) }).await;
         }

@@ -154,10 +154,48 @@ pub enum EngineEvent {
     /// The current state of all of this agent's containers. This list is authoritative. Docker's
     /// own events are only hints that it has changed.
     Observed(Vec<ObservedContainer>),
+    /// A list like `Observed`, given as its difference from the previous list. It has the current
+    /// containers of each task whose containers have changed, and may be empty.
+    Changed(ContainersByTask),
     /// The engine has become reachable. An `Observed` event always follows.
     Reachable(EngineInfo),
     /// The engine has become unreachable, for the given reason.
     Unreachable(String),
+}
+
+/// The containers of some tasks. A task without containers has an empty list.
+pub type ContainersByTask = BTreeMap<TaskId, Vec<ObservedContainer>>;
+
+/// Groups a list of containers by task.
+pub fn group_by_task(containers: impl IntoIterator<Item = ObservedContainer>) -> ContainersByTask {
+    let mut groups = ContainersByTask::new();
+    for container in containers {
+        groups.entry(container.task).or_insert_with(|| Vec::with_capacity(1)).push(container);
+    }
+    groups
+}
+
+/// The last list that a driver has reported. It converts the next list into an
+/// [`EngineEvent::Changed`].
+#[derive(Debug, Default)]
+pub struct LastListing(ContainersByTask);
+
+impl LastListing {
+    /// Stores a new list, and returns its difference from the previous one.
+    pub fn replace(&mut self, containers: impl IntoIterator<Item = ObservedContainer>) -> ContainersByTask {
+        let mut old = std::mem::replace(&mut self.0, group_by_task(containers)).into_iter().peekable();
+        let mut changes = ContainersByTask::new();
+        for (task, new) in &self.0 {
+            while let Some((gone, _)) = old.next_if(|(other, _)| other < task) {
+                changes.insert(gone, Vec::new());
+            }
+            if old.next_if(|(other, _)| other == task).is_none_or(|(_, old)| old != *new) {
+                changes.insert(*task, new.clone());
+            }
+        }
+        changes.extend(old.map(|(gone, _)| (gone, Vec::new())));
+        changes
+    }
 }
 
 /// Information that the engine reports about itself and its host.

@@ -57,7 +57,7 @@ pub const MAX_PROBED_RUN: usize = 4;
 /// time to load the rules grows quadratically: 0.25 s for 1,024 ports, and 4 s for 4,096.
 pub const MAX_CLUSTER_PORTS: usize = 2_048;
 /// Maximum product of a service's replicas and its ports, where a range counts as one port. Every
-/// node recomputes these routes when one of the service's tasks changes.
+/// node holds these routes, and the kernel data plane reloads them with each update of its rules.
 pub const MAX_SERVICE_ROUTES: usize = 20_000;
 /// Maximum number of entries in a spec's environment, command, arguments or extra hosts, and in
 /// each of its maps of labels.

@@ -36,8 +36,8 @@ impl Backends {
         self.0.values().map(Arc::as_ref)
     }
 
-    /// Iterates over all backends once. It starts after `previous`, which need not be a backend, and
-    /// wraps around.
+    /// Iterates over all backends once. It starts after `previous`, which need not be a backend,
+    /// and wraps around.
     pub fn iter_after(&self, previous: Option<TaskId>) -> impl Iterator<Item = &Backend> {
         let after = move |task: Option<TaskId>| {
             let first_id = TaskId::from_u128(task.map_or(0, |task| task.as_u128().wrapping_add(1)));

@@ -187,8 +187,8 @@ pub struct Router {
     /// The last port of each range in `publishers`.
     ranges: BTreeMap<(Port, (WallTime, ServiceId)), u16>,
     conflicts: PortConflicts,
-    /// The local address behind each ingress target, and the end of its range, by task and published
-    /// port. A stopping task can have the same ingress address as another task.
+    /// The local address behind each ingress target, and the end of its range, by task and
+    /// published port. A stopping task can have the same ingress address as another task.
     ingress_claims: BTreeMap<(IngressTarget, TaskId, u16), (SocketAddr, Option<u16>)>,
     table: Arc<RouteTable>,
 }
@@ -288,7 +288,7 @@ impl Endpoint {
         is_ready.then_some((self.liveness, Backend { task: self.task, node: self.node, target: port.target, address }))
     }
 
-    /// Returns the container's address and the ingress address that leads to it, if the task is local.
+    /// Returns a local container's address, and the ingress address that leads to it.
     fn local_target(&self, port: &RoutedPort, me: NodeId) -> Option<(SocketAddr, Option<SocketAddrV4>)> {
         let ip = self.local_ip.filter(|_| self.node == me)?;
         Some((SocketAddr::new(ip, port.target), self.ingress_ip.map(|ip| SocketAddrV4::new(ip, port.target))))

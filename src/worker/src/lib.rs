@@ -15,9 +15,9 @@
 //! - A missing record is not an instruction. Containers of unknown tasks are left alone.
 //! - Every wait has a deadline.
 //!
-//! The worker is level-triggered. It receives complete container listings, so a lost response costs
-//! only one extra listing. It must stay independent of the engine driver, status replication and
-//! routing.
+//! The worker is level-triggered. It receives authoritative container listings, so a lost response
+//! costs only one extra listing. It must stay independent of the engine driver, status replication
+//! and routing.
 //!
 //! `state_machine` drives one task, with `attempt`, `restart` and `stop` for the stages of its
 //! lifecycle. `engine_ops` tracks engine operations, and `status` reports the results. `adopt`
@@ -309,7 +309,13 @@ impl Worker {
     pub fn handle_engine(&mut self, event: EngineEvent, now: Now) {
         match event {
             EngineEvent::Done { op, result } => self.engine_done(op, result, now),
-            EngineEvent::Observed(containers) => self.engine_observed(&containers, now),
+            EngineEvent::Observed(containers) => {
+                let mut all = group_by_task(containers);
+                self.containers.keys().for_each(|task| _ = all.entry(*task).or_default());
+                self.engine_observed(all, now);
+            }
+            EngineEvent::Changed(changes) if self.containers_listed => self.engine_observed(changes, now),
+            EngineEvent::Changed(_) => {}
             EngineEvent::Reachable(info) => self.engine_reachable(info, now),
             EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
         }
@@ -376,19 +382,21 @@ impl Worker {
         self.advance(task, now, |machine, ctx| machine.handle_op_result(result, ctx));
     }
 
-    fn engine_observed(&mut self, listing: &[ObservedContainer], now: Now) {
+    fn engine_observed(&mut self, changes: ContainersByTask, now: Now) {
         if self.engine != EngineState::Ready {
             return;
         }
         self.listing_count += 1;
         self.outbox.list_requested = false;
-        let mut affected = self.update_containers(listing);
+        let mut affected: BTreeSet<TaskId> = changes
+            .into_iter()
+            .filter_map(|(task, listed)| self.set_containers(task, listed).then_some(task))
+            .collect();
         if std::mem::replace(&mut self.containers_listed, true) {
             affected.extend(self.index.listing_watchers());
         } else {
             affected.extend(self.tasks.keys());
         }
-        self.restore_named_resources(listing);
         for task in affected {
             self.advance(task, now, TaskMachine::handle_listing);
         }
@@ -397,34 +405,22 @@ impl Worker {
         }
     }
 
-    /// Makes `containers` match a listing. Returns the tasks whose containers have changed.
-    fn update_containers(&mut self, listing: &[ObservedContainer]) -> BTreeSet<TaskId> {
-        let mut sorted: Vec<&ObservedContainer> = listing.iter().collect();
-        sorted.sort_by_key(|container| container.task);
-        let mut changes: Vec<(TaskId, &[&ObservedContainer])> = Vec::new();
-        let mut known = self.containers.iter().peekable();
-        for listed in sorted.chunk_by(|a, b| a.task == b.task) {
-            let task = listed[0].task;
-            while let Some((gone, _)) = known.next_if(|(other, _)| **other < task) {
-                changes.push((*gone, &[]));
-            }
-            let old = known.next_if(|(other, _)| **other == task).map_or(&NO_CONTAINERS, |(_, old)| old);
-            if old.len() != listed.len() || listed.iter().any(|new| old.get(&new.attempt) != Some(*new)) {
-                changes.push((task, listed));
+    /// Replaces a task's containers. Returns true if they have changed.
+    fn set_containers(&mut self, task: TaskId, listed: Vec<ObservedContainer>) -> bool {
+        let old = self.containers.get(&task).unwrap_or(&NO_CONTAINERS);
+        if old.len() == listed.len() && listed.iter().all(|new| old.get(&new.attempt) == Some(new)) {
+            return false;
+        }
+        self.restore_named_resources(task, &listed);
+        self.containers.remove(&task);
+        for container in listed {
+            let attempts = self.containers.entry(task).or_default();
+            let running = matches!(container.state, ContainerState::Running { .. });
+            if running || !attempts.contains_key(&container.attempt) {
+                attempts.insert(container.attempt, container);
             }
         }
-        changes.extend(known.map(|(gone, _)| (*gone, &[][..])));
-        for (task, listed) in &changes {
-            self.containers.remove(task);
-            for container in *listed {
-                let attempts = self.containers.entry(*task).or_default();
-                let running = matches!(container.state, ContainerState::Running { .. });
-                if running || !attempts.contains_key(&container.attempt) {
-                    attempts.insert(container.attempt, ObservedContainer::clone(container));
-                }
-            }
-        }
-        changes.into_iter().map(|(task, _)| task).collect()
+        true
     }
 
     fn engine_reachable(&mut self, info: EngineInfo, now: Now) {

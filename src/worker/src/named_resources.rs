@@ -81,15 +81,16 @@ impl NamedResources {
 impl Worker {
     /// Restores allocations from container labels, for containers of an earlier agent generation or
     /// of unknown tasks.
-    pub(super) fn restore_named_resources(&mut self, listing: &[ObservedContainer]) {
-        let tasks = &self.tasks;
-        self.named_resources.allocated.retain(|task, _| tasks.contains_key(task));
+    pub(super) fn restore_named_resources(&mut self, task: TaskId, containers: &[ObservedContainer]) {
+        if !self.tasks.contains_key(&task) {
+            self.named_resources.release(task);
+        }
         let live =
             |c: &&ObservedContainer| !matches!(c.state, ContainerState::Exited { .. }) && !c.named_resources.is_empty();
-        for container in listing.iter().filter(live) {
+        for container in containers.iter().filter(live) {
             self.named_resources
                 .allocated
-                .entry(container.task)
+                .entry(task)
                 .or_insert_with(|| generic_resources::parse_names(&container.named_resources));
         }
     }

@@ -166,15 +166,16 @@ impl Deregistrations {
         }
         let mut batch = Batch::default();
         for task in tasks {
-            // The worker stops a task after a timeout. A task that has ended needs no more
-            // confirmations.
-            let is_stopping = worker.status(task).is_some_and(|status| !status.has_ended());
-            let Some(mut entry) = self.remove(task).filter(|_| is_stopping) else { continue };
+            let Some(mut entry) = self.remove(task) else { continue };
             // Use the record's latest version. A node that has that version may have dropped the
             // log of the older version.
             entry.position = store.record(&Key::Task(task)).map_or(entry.position, position_of);
             entry.waiting_for.iter().for_each(|node| batch.add(*node, entry.position));
-            self.insert(task, entry);
+            // The worker stops a task after a timeout. A task that has ended needs no more
+            // confirmations.
+            if worker.status(task).is_some_and(|status| !status.has_ended()) {
+                self.insert(task, entry);
+            }
         }
         batch.send(|author, seq| Message::RoutesAppliedRequest { author, seq }, members, outbox);
     }

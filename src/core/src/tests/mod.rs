@@ -1,5 +1,6 @@
 //! Tests of a single core with a disk that the test controls. The simulator tests whole clusters.
 
+mod deregistration;
 mod disk;
 mod local_tasks;
 mod ports;

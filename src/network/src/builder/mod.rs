@@ -1,9 +1,9 @@
 //! Incremental construction of a node's [`NetworkTable`].
 //!
 //! Each service, each task and each node contributes entries to the table. An update recomputes the
-//! entries of one contributor, and merges only the keys that changed. `replicas` maintains the lists
-//! to which all tasks of a service contribute, one address at a time. The resulting table does not
-//! depend on the order of the updates.
+//! entries of one contributor, and merges only the keys that changed. `replicas` maintains the
+//! lists to which all tasks of a service contribute, one address at a time. The resulting table
+//! does not depend on the order of the updates.
 
 mod names;
 mod ranked_set;

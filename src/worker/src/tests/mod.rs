@@ -234,11 +234,19 @@ impl Harness {
         self.mono = end;
     }
 
-    /// Passes an event to the worker. After a listing, asserts that the tasks that the worker
-    /// skipped have nothing to do.
+    /// Passes an event to the worker, with every other listing as a difference. After a listing,
+    /// asserts that the tasks that the worker skipped have nothing to do.
     fn handle_engine(&mut self, event: EngineEvent) {
         let is_later_listing = matches!(event, EngineEvent::Observed(_)) && self.worker.containers_listed;
         let (watchers, before) = (self.worker.index.listing_watchers().clone(), self.worker.containers.clone());
+        let event = match event {
+            EngineEvent::Observed(containers) if is_later_listing && self.worker.listing_count.is_multiple_of(2) => {
+                let mut last = LastListing::default();
+                last.replace(before.values().flat_map(BTreeMap::values).cloned());
+                EngineEvent::Changed(last.replace(containers))
+            }
+            event => event,
+        };
         self.worker.handle_engine(event, self.now());
         let due = self.worker.index.due(self.mono);
         let is_skipped = |task: &TaskId| {
