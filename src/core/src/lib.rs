@@ -57,7 +57,6 @@ use peer_model::engine::EngineEvent;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::Liveness;
-use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::{MonoTime, Now};
 use peer_model::voter_set::VoterSet;
@@ -471,7 +470,7 @@ impl Core {
         members.liveness_changed(node, from, to);
         self.changes.liveness_changed(node);
         self.routes.node_changed(node, store);
-        self.leader.schedule_full_plan();
+        self.leader.liveness_changed();
         let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
         if to == Liveness::Alive && !was_up {
             self.outbox.notice(Notice::NodeUp(node));
@@ -609,6 +608,7 @@ impl Core {
             ..
         } = self;
         self.changes.record_changed(&key);
+        leader.record_changed(&key);
         if let Some(record) = store.record(&key).filter(|record| record.stamp.term != Term::ZERO) {
             lease.observe_term(record.stamp.term, now.mono);
         }
@@ -617,32 +617,25 @@ impl Core {
         }
         match key {
             Key::Task(id) => {
-                let (old_service, new_service) = (routes.service_of(id), store.task(id).map(|t| t.service));
                 routes.task_changed(id, store);
-                leader.recheck_permits();
-                leader.schedule_plan(old_service.into_iter().chain(new_service));
                 local.assign(id, store, specs, outbox, now);
             }
             Key::TaskStatus(id) => {
-                leader.schedule_plan(routes.service_of(id));
                 routes.task_changed(id, store);
                 local.restore_status(id, store);
             }
             Key::Service(id) => {
                 routes.service_changed(id);
-                leader.schedule_plan([id]);
                 local.service_changed(id, store, specs, outbox, now);
                 if store.volumes().next().is_some() {
                     local.volumes_changed(store, specs, outbox, now);
                 }
             }
             Key::Rollout(service) => {
-                leader.schedule_plan([service]);
                 // An automatic rollback changes the service's aliases.
                 routes.service_changed(service);
             }
             Key::Revision(service, revision) => {
-                leader.schedule_plan([service]);
                 specs.load(service, revision, store, outbox);
                 // The revision contains the service's aliases and the options for its ports.
                 routes.service_changed(service);
@@ -654,42 +647,29 @@ impl Core {
                     self.description.write(store, now);
                 }
                 routes.node_records_changed(node);
-                leader.schedule_full_plan();
             }
             Key::NodeSpec(node) => {
-                leader.schedule_full_plan();
                 self.check_removal(node, now);
             }
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
-            Key::Object(kind, id) => {
-                local.object_changed(kind, id, store, specs, outbox, now);
-                if kind == ObjectKind::Network {
-                    leader.schedule_plan([]);
-                }
-            }
-            Key::TaskHistoryLimit => leader.schedule_full_plan(),
+            Key::Object(kind, id) => local.object_changed(kind, id, store, specs, outbox, now),
+            Key::TaskHistoryLimit | Key::Rebalance(_) => {}
             Key::MetricsSalt | Key::RebalancePolicy | Key::SwarmSettings | Key::NodeName(_) => {}
             Key::Volume(_) => {
-                leader.schedule_full_plan();
                 local.volumes_changed(store, specs, outbox, now);
             }
-            Key::Rebalance(service) => leader.schedule_plan([service]),
             Key::Cluster | Key::NetworkSettings | Key::IngressNetwork => {
                 routes.networks_changed();
-                leader.schedule_plan([]);
             }
             Key::Subnet(_) => {
                 routes.networks_changed();
-                leader.schedule_plan([]);
                 local.addresses_changed(store, specs, outbox, now);
             }
             Key::VirtualIps(service) => {
                 routes.service_changed(service);
-                leader.schedule_plan([]);
             }
             Key::NodeBlocks(node) | Key::Attachments(node) => {
                 routes.node_records_changed(node);
-                leader.schedule_plan([]);
                 if node == members.me() {
                     // After a disk rollback, a record of an earlier generation may arrive.
                     self.description.write_attachments(store, now);

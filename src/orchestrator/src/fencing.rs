@@ -86,6 +86,11 @@ impl PermitTable {
         Some(last_contact + fencing_timeout(disconnect_timeout, spec)).filter(|until| *until > now)
     }
 
+    /// Returns whether the node has sent a request in this term.
+    pub fn has_report(&self, node: NodeId) -> bool {
+        self.reports.contains_key(&node)
+    }
+
     /// Records a node's permit requests and returns the tasks whose reported state has changed.
     ///
     /// Returns `None` and ignores the message if its sequence number is not higher than the last
@@ -103,13 +108,9 @@ impl PermitTable {
         }
         let active_tasks: BTreeSet<TaskId> =
             requests.iter().filter(|request| request.may_be_running).map(|request| request.task).collect();
-        let previously_active = previous.map(|report| report.active_tasks.clone());
-        // In a node's first message, every task counts as changed.
-        let changed = match &previously_active {
-            Some(previously_active) => previously_active.symmetric_difference(&active_tasks).copied().collect(),
-            None => requests.iter().map(|request| request.task).collect(),
-        };
-        for released in previously_active.iter().flatten().filter(|task| !active_tasks.contains(task)) {
+        let previously_active = previous.map(|report| report.active_tasks.clone()).unwrap_or_default();
+        let changed = previously_active.symmetric_difference(&active_tasks).copied().collect();
+        for released in previously_active.difference(&active_tasks) {
             self.granted.remove(released);
         }
         self.reports

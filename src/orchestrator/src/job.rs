@@ -12,13 +12,12 @@
 //! jobs after a leader change (moby#53632).
 
 use super::ServiceReconciler;
-use super::slots::DesiredSlots;
+use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::Availability;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
-use peer_scheduler::Scheduler;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The state of one slot in the current run.
@@ -44,35 +43,29 @@ impl ServiceReconciler<'_> {
         &mut self,
         spec: &ServiceSpec,
         soft_state: &mut SoftState,
-        scheduler: &mut Scheduler,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         self.rollout = None;
+        // Keep the tasks of every slot. They are the only record of which slots have completed.
+        self.tasks.slots().into_iter().for_each(|slot| self.index.set(Mark::Desired, slot, true));
         self.end_previous_runs();
-        self.stop_tasks_on_lost_nodes(
-            &DesiredSlots { desired: self.tasks.all().map(|t| t.slot).collect() },
-            soft_state,
-        );
-        if let Some(deadline) = soft_state.next_engine_loss(self.now.mono) {
-            self.wake_at(deadline);
-        }
+        self.stop_tasks_on_lost_nodes(soft_state);
         self.evict_from_drained_nodes();
         self.stop_tasks_without_data();
-        self.evict_repeatedly_failing(spec, scheduler);
+        self.evict_repeatedly_failing(spec);
         self.stop_surplus_tasks(soft_state);
-        for slot in self.slots_to_start(spec, soft_state, scheduler) {
+        for slot in self.slots_to_start(spec, soft_state) {
             let revision = self.service.current;
-            self.create_task(new_id(), slot, revision, None, DesiredState::Running, scheduler);
+            self.index.set(Mark::Desired, slot, true);
+            self.create_task(new_id(), slot, revision, None, DesiredState::Running);
         }
-        self.place_pending_tasks(scheduler);
+        self.place_pending_tasks();
         self.bind_volumes();
         for task in self.tasks.live().filter(|t| t.desired == DesiredState::Ready).cloned().collect::<Vec<_>>() {
             if self.can_use_volumes(&task, soft_state) {
                 self.advance_desired_state(task.id, DesiredState::Running, "");
             }
         }
-        // Keep the tasks of every slot. They are the only record of which slots have completed.
-        self.reap(&DesiredSlots { desired: self.tasks.all().map(|t| t.slot).collect() }, soft_state);
     }
 
     /// Removes the unfinished tasks of earlier runs. As in Swarm, their finished tasks become the
@@ -101,10 +94,10 @@ impl ServiceReconciler<'_> {
 
     /// Shuts down tasks with unlimited restarts that keep failing on their node, so that their
     /// slots move to another node.
-    fn evict_repeatedly_failing(&mut self, spec: &ServiceSpec, scheduler: &Scheduler) {
+    fn evict_repeatedly_failing(&mut self, spec: &ServiceSpec) {
         let is_movable = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && t.desired.is_live() && !self.has_ended(t);
         let keeps_failing =
-            |t: &&Task| self.phase(t.id) >= TaskPhase::Failed && self.should_move_after_failures(t, spec, scheduler);
+            |t: &&Task| self.phase(t.id) >= TaskPhase::Failed && self.should_move_after_failures(t, spec);
         let to_evict: Vec<TaskId> = self.tasks.all().filter(is_movable).filter(keeps_failing).map(|t| t.id).collect();
         for id in to_evict {
             self.advance_desired_state(id, DesiredState::Shutdown, "failed repeatedly on this node");
@@ -150,22 +143,26 @@ impl ServiceReconciler<'_> {
         slot_states
     }
 
-    fn slots_to_start(&mut self, spec: &ServiceSpec, soft_state: &SoftState, scheduler: &Scheduler) -> Vec<Slot> {
+    fn slots_to_start(&mut self, spec: &ServiceSpec, soft_state: &SoftState) -> Vec<Slot> {
         let slot_states = self.job_slot_states(soft_state);
-        let needs_task = |slot: &Slot| slot_states.get(slot).is_none_or(JobSlotState::needs_task);
-        match spec.mode {
-            Mode::ReplicatedJob { concurrent, total } => {
-                let busy = slot_states
-                    .values()
-                    .filter(|slot| !slot.completed && (slot.stopping || !slot.active.is_empty()))
-                    .count();
-                // Slots are numbered from 0, as in Swarm. The docker CLI's progress display depends
-                // on this.
-                let open = (0..total).map(Slot::Replica).filter(needs_task);
-                open.take((concurrent as usize).saturating_sub(busy)).collect()
-            }
+        let (total, concurrent, node_slots) = match spec.mode {
+            Mode::ReplicatedJob { concurrent, total } => (total, concurrent as usize, BTreeSet::new()),
             // As in Swarm, a global job also runs on nodes that join or return later.
-            _ => self.desired_slots(spec, scheduler).desired.into_iter().filter(needs_task).collect(),
+            _ => (0, usize::MAX, self.node_slots(spec)),
+        };
+        if self.is_complete {
+            // Slots are numbered from 0, as in Swarm. The docker CLI's progress display depends on
+            // this.
+            self.index.replace(Mark::JobOpen, (0..total).map(Slot::Replica).chain(node_slots.clone()).collect());
         }
+        for slot in self.tasks.slots() {
+            let state = slot_states.get(&slot);
+            let is_in_run = matches!(slot, Slot::Replica(number) if number < total) || node_slots.contains(&slot);
+            let is_busy = state.is_some_and(|s| !s.completed && (s.stopping || !s.active.is_empty()));
+            self.index.set(Mark::JobOpen, slot, is_in_run && state.is_none_or(JobSlotState::needs_task));
+            self.index.set(Mark::JobBusy, slot, is_busy);
+        }
+        let available = concurrent.saturating_sub(self.index.count(Mark::JobBusy));
+        self.index.slots(Mark::JobOpen).iter().take(available).copied().collect()
     }
 }

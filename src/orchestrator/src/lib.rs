@@ -1,6 +1,6 @@
 //! The orchestrator, which reconciles the desired state of services with their observed state.
 //!
-//! The leader calls [`reconcile`], which performs no I/O and returns the records to write.
+//! The leader calls [`Orchestrator::reconcile`], which performs no I/O and returns the records to write.
 //! `rolling_update` handles long-running services, and `job` handles services that run to
 //! completion. Both use `slots` to group tasks, `placement` to assign them to nodes, and
 //! `task_overlay` to collect their changes. `rollout_status` maintains the status of an update,
@@ -12,24 +12,36 @@
 //! keeps failing on its node all lead to the same action: replace the task. They share one
 //! disruption budget per service.
 //!
-//! All state that must survive a leader change is stored in replicated records. [`SoftState`] holds
-//! only what a new leader can rebuild by waiting.
+//! All state that must survive a leader change is stored in replicated records. [`Orchestrator`]
+//! holds only what a new leader can rebuild from the records or by waiting.
+//!
+//! # Incremental reconciliation
+//!
+//! The unit of work is the slot. A change of a task or of its status puts only that task's slot on
+//! the `worklist`, and so does a timer. `slot_index` has the totals that a slot needs from the other
+//! slots of its service, and `reservations` has the state of the scheduler. A change of a service or
+//! of its rollout makes all of its slots due. A change of a node makes all services due.
 //!
 //! # Invariants
 //!
 //! - Reconciliation is idempotent: `reconcile(apply(reconcile(x)))` contains no changes.
+//! - Reconciling the due slots gives the same changes as reconciling all slots.
 //! - A task's desired state only advances.
 //! - A task's node never changes once it is set.
 //! - The last serving task of a slot is stopped only after its successor was observed serving
 //!   (start-first) or ready to start (stop-first).
 
 mod fencing;
+mod input;
 mod job;
+mod orchestrator;
 mod placement;
 mod provisional;
 mod rebalance;
+mod reservations;
 mod rolling_update;
 mod rollout_status;
+mod slot_index;
 mod slots;
 mod soft_state;
 mod task_overlay;
@@ -37,108 +49,43 @@ mod task_reaper;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod worklist;
 
+pub use fencing::PermitTable;
+pub use input::{AddressShortage, ReconcileInput, Records, Specs, TaskFilter};
+pub use orchestrator::Orchestrator;
 pub use provisional::provisional_tasks;
 pub use rebalance::{RebalanceError, plan_rebalance};
-pub use soft_state::SoftState;
-pub use volumes::VolumeState;
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
-use peer_model::object::FileRef;
-use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
+use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
 use peer_model::spec::{ServiceSpec, UpdateConfig};
-use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::time::{MonoTime, Now, earlier_deadline};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::time::{MonoTime, Now};
 use peer_model::volume::VolumeBinding;
 use peer_scheduler::{NodeInfo, Scheduler};
+use reservations::Reservations;
+use slot_index::{Mark, SlotIndex};
+use soft_state::SoftState;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use task_overlay::TaskOverlay;
 use volumes::VolumeTable;
+use worklist::{Scope, Worklist};
 
 /// An engine that is unreachable for this long is treated like a down node. The value is close to
 /// the time needed to detect a node failure, and long enough for a quick engine restart that keeps
 /// its containers running. A task with local data waits for [`peer_model::limits::RESTART_GRACE`].
 const ENGINE_GRACE: Duration = Duration::from_secs(2);
 
-/// The cluster state that [`reconcile`] reads.
-pub struct ReconcileInput<'a> {
-    /// All services, with their tasks.
-    pub services: BTreeMap<ServiceId, ServiceState<'a>>,
-    /// All nodes.
-    pub nodes: &'a BTreeMap<NodeId, NodeInfo>,
-    /// Tasks whose service has been removed.
-    pub orphans: Vec<Orphan<'a>>,
-    /// Live tasks that a previous leader wrote and that have no assigned node in the local store.
-    pub inherited: BTreeSet<TaskId>,
-    /// Number of ended tasks to keep per slot.
-    pub history_limit: usize,
-    /// Returns whether a secret or config is a template that is rendered separately for each task.
-    pub is_template: Box<dyn Fn(&FileRef) -> bool + 'a>,
-    /// Returns why a new task with this spec cannot get its addresses, if that is known.
-    pub address_shortage: AddressShortage<'a>,
-    /// The bindings of all volumes.
-    pub volumes: Vec<VolumeState>,
-    /// When to rebalance services without a request.
-    pub rebalance_policy: RebalancePolicy,
-    /// How long a node must have been ready before tasks are moved to it without a request.
-    pub rebalance_delay: Duration,
-}
-
-/// The type of [`ReconcileInput::address_shortage`].
-pub type AddressShortage<'a> = Box<dyn Fn(&ServiceSpec) -> Option<String> + 'a>;
-
-/// A task whose service has been removed.
-pub struct Orphan<'a> {
-    /// The task's assignment.
-    pub task: &'a Task,
-    /// The latest status from the task's node, if any.
-    pub status: Option<&'a TaskStatus>,
-    /// The spec of the task's revision, if it is still available.
-    pub spec: Option<Arc<ServiceSpec>>,
-}
-
-/// The desired and observed state of one service.
-pub struct ServiceState<'a> {
-    /// The service record.
-    pub service: &'a Service,
-    /// The spec of each revision that the service, its rollout or its tasks refer to. Revisions
-    /// missing from the local store are omitted.
-    pub specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
-    /// The latest rollout, if any.
-    pub rollout: Option<&'a Rollout>,
-    /// The service's tasks, each with its latest status.
-    pub tasks: Vec<(&'a Task, Option<&'a TaskStatus>)>,
-    /// The remaining moves of the service's rebalancing.
-    pub moves: Moves,
-}
-
-impl ServiceState<'_> {
-    /// Returns whether a task waits for a node or for its volumes. Such a service is never idle,
-    /// because other services may free capacity at any time, and the commitment of a binding must be
-    /// requested repeatedly.
-    fn has_waiting_tasks(&self) -> bool {
-        let has_mounts =
-            |task: &Task| self.specs.get(&task.revision).is_some_and(|s| !s.task.container.mounts.is_empty());
-        let mut live = self.tasks.iter().map(|(task, _)| task).filter(|task| task.desired.is_live());
-        live.any(|task| task.node.is_none() || task.desired == DesiredState::Ready && has_mounts(task))
-    }
-
-    /// Returns whether a rollback's target revision is missing from the local store.
-    fn is_rollback_target_missing(&self) -> bool {
-        let rollback = self.rollout.filter(|r| r.to == self.service.current && r.state.is_rollback());
-        let known = |revision: &RevisionId| self.specs.contains_key(revision);
-        rollback.is_some_and(|r| !known(&r.target(self.service.rolled_back))) && known(&self.service.current)
-    }
-}
-
-/// The result of [`reconcile`].
+/// The result of [`Orchestrator::reconcile`].
 #[derive(Debug, Default, PartialEq)]
 pub struct Plan {
     /// The records to write or delete. There is at most one change per task.
@@ -147,6 +94,10 @@ pub struct Plan {
     pub wake_at: Option<MonoTime>,
     /// The volumes whose bindings must be committed before a task can start.
     pub awaited_volumes: BTreeSet<String>,
+    /// The number of tasks in the slots that were reconciled.
+    pub visited_tasks: usize,
+    /// True if all services became due, after a change of the cluster or periodically.
+    pub is_resync: bool,
 }
 
 /// A write to the replicated store.
@@ -166,166 +117,140 @@ pub enum Change {
     PutRebalance(Rebalance),
 }
 
-/// Computes the changes that move all services toward their desired state.
-///
-/// Idle services are skipped, so the caller must report changes with [`SoftState::mark_dirty`].
-/// `new_id` must return a unique id on each call.
-pub fn reconcile(
-    input: &ReconcileInput,
-    soft_state: &mut SoftState,
+/// The state that the services of one plan share.
+struct PlanContext<'a> {
+    input: &'a ReconcileInput<'a>,
+    reservations: &'a mut Reservations,
+    worklist: &'a mut Worklist,
+    volumes: VolumeTable,
     now: Now,
-    new_id: &mut dyn FnMut() -> TaskId,
-) -> Plan {
-    soft_state.observe(input, now.mono);
-    let mut scheduler = scheduler_with_reservations(input);
-    let mut volumes = VolumeTable::new(&input.volumes, input.nodes);
-    let mut plan = Plan::default();
-    soft_state.refill_reschedule_tokens(input, now.mono);
-    for (id, state) in &input.services {
-        let next_timer = soft_state.idle_until(*id, now.mono).unwrap_or_else(|| {
-            let change_count = plan.changes.len();
-            let reconciler = ServiceReconciler::new(input, state, &mut volumes, now);
-            let next_timer = reconciler.run(soft_state, &mut scheduler, new_id, &mut plan.changes);
-            if plan.changes.len() == change_count && !state.has_waiting_tasks() {
-                soft_state.mark_idle(*id, next_timer, now.mono);
-            }
-            next_timer
-        });
-        plan.wake_at = earlier_deadline(plan.wake_at, next_timer);
-    }
-    task_reaper::reap_orphans(input, soft_state, now, &mut plan);
-    rebalance::rebalance_automatically(input, soft_state, &mut scheduler, now.mono, &mut plan.changes);
-    plan.awaited_volumes = volumes.finish(&mut plan.changes);
-    plan
 }
 
-/// Returns a scheduler that has the reservations of all existing tasks.
-fn scheduler_with_reservations<'a>(input: &ReconcileInput<'a>) -> Scheduler<'a> {
-    let mut scheduler = Scheduler::new(input.nodes);
-    let mut reserve = |task: &Task, status: Option<&TaskStatus>, spec: Option<&Arc<ServiceSpec>>, is_deferred: bool| {
-        let (Some(node), Some(spec)) = (task.node, spec) else { return };
-        match task.is_finished(status) {
-            true => {}
-            false if is_deferred => scheduler.reserve_deferred(node, task.service, spec),
-            false => scheduler.reserve(node, task.service, spec),
-        }
-    };
-    for state in input.services.values() {
-        for (task, status) in &state.tasks {
-            let is_on_same_node = |old: TaskId| {
-                let mut tasks = state.tasks.iter();
-                tasks.any(|(t, s)| t.id == old && t.node == task.node && !t.is_finished(*s))
-            };
-            // A task that is stopping, or that waits for its predecessor on the same node, must not
-            // evict running tasks.
-            let is_stopping = !task.desired.is_live();
-            let is_deferred =
-                is_stopping || task.desired == DesiredState::Ready && task.replaces.is_some_and(is_on_same_node);
-            reserve(task, *status, state.specs.get(&task.revision), is_deferred);
-        }
-    }
-    for orphan in &input.orphans {
-        reserve(orphan.task, orphan.status, orphan.spec.as_ref(), false);
-    }
-    scheduler
-}
-
-/// Reconciles one service. Decisions accumulate in an overlay and are emitted as changes at the
-/// end.
+/// Reconciles some slots of one service. Decisions accumulate in an overlay and are emitted as
+/// changes at the end.
 struct ServiceReconciler<'a> {
+    input: &'a ReconcileInput<'a>,
     service: &'a Service,
-    specs: &'a BTreeMap<RevisionId, Arc<ServiceSpec>>,
+    specs: &'a Specs,
     nodes: &'a BTreeMap<NodeId, NodeInfo>,
-    inherited: &'a BTreeSet<TaskId>,
-    history_limit: usize,
-    is_template: &'a dyn Fn(&FileRef) -> bool,
-    address_shortage: &'a AddressShortage<'a>,
     tasks: TaskOverlay<'a>,
+    /// True if all slots are loaded.
+    is_complete: bool,
+    index: &'a mut SlotIndex,
+    reservations: &'a mut Reservations,
+    worklist: &'a mut Worklist,
     /// Set when any task's desired state advances. The rolling update clears it before each pass.
     desired_state_changed: bool,
+    /// Caches whether a task of the second revision must be replaced in order to run the first.
+    needs_replacement: RefCell<BTreeMap<(RevisionId, RevisionId), bool>>,
     stored_rollout: Option<&'a Rollout>,
     rollout: Option<Rollout>,
     volumes: &'a mut VolumeTable,
-    stored_moves: &'a Moves,
     moves: Moves,
     now: Now,
-    next_timer: Option<MonoTime>,
 }
 
+/// The loaded slots are not enough, because a change affects the whole service. Nothing was decided.
+struct NeedsAllSlots;
+
 impl<'a> ServiceReconciler<'a> {
-    fn new(input: &'a ReconcileInput<'a>, state: &'a ServiceState, volumes: &'a mut VolumeTable, now: Now) -> Self {
-        // Ignore a rollout for any revision other than the current one. It is obsolete.
-        let rollout = state.rollout.filter(|r| r.to == state.service.current).cloned();
+    /// Loads the slots in `scope`, and those that wait for other slots.
+    fn new(service: &'a Service, scope: Scope, index: &'a mut SlotIndex, context: &'a mut PlanContext<'_>) -> Self {
+        let PlanContext { input, reservations, worklist, volumes, now } = context;
+        let moves = input.moves(service.id).cloned().unwrap_or_default();
+        let moving: Vec<Slot> = moves.keys().filter_map(|id| Some(input.records.task(*id)?.slot)).collect();
+        let mut tasks = TaskOverlay::new(input.records, service.id);
+        let is_complete = scope == Scope::All;
+        if let Scope::Slots(mut slots) = scope {
+            slots.extend(index.slots(Mark::Blocked).iter().chain(&moving));
+            for slot in &slots {
+                index.forget(*slot);
+                tasks.load(*slot);
+            }
+            worklist.cancel_timers(service.id, &Scope::Slots(slots));
+        } else {
+            *index = SlotIndex::default();
+            tasks.load_all();
+            worklist.cancel_timers(service.id, &Scope::All);
+        }
+        moving.into_iter().for_each(|slot| index.set(Mark::Blocked, slot, true));
         Self {
-            service: state.service,
-            specs: &state.specs,
+            input,
+            service,
+            specs: input.specs,
             nodes: input.nodes,
-            inherited: &input.inherited,
-            history_limit: input.history_limit,
-            is_template: &input.is_template,
-            address_shortage: &input.address_shortage,
-            tasks: TaskOverlay::new(&state.tasks),
+            tasks,
+            is_complete,
+            index,
+            reservations,
+            worklist,
             desired_state_changed: false,
-            stored_rollout: state.rollout,
-            rollout,
+            needs_replacement: RefCell::default(),
+            stored_rollout: input.records.rollout(service.id),
+            rollout: input.current_rollout(service).cloned(),
             volumes,
-            stored_moves: &state.moves,
-            moves: state.moves.clone(),
-            now,
-            next_timer: None,
+            moves,
+            now: *now,
         }
     }
 
     fn run(
         mut self,
         soft_state: &mut SoftState,
-        scheduler: &mut Scheduler,
         new_id: &mut dyn FnMut() -> TaskId,
-        changes: &mut Vec<Change>,
-    ) -> Option<MonoTime> {
+        plan: &mut Plan,
+    ) -> Result<(), NeedsAllSlots> {
+        self.index_failures();
+        let rollout_state = |rollout: &Option<Rollout>| rollout.as_ref().map(|r| r.state);
+        let initial_state = rollout_state(&self.rollout);
         self.pause_if_rollback_target_missing(soft_state);
         // The target spec has not been replicated to this node yet. Wait for it.
-        let Some(spec) = self.specs.get(&self.target_revision()).cloned() else { return self.next_timer };
+        let Some(spec) = self.specs.get(&self.target_revision()) else { return Ok(()) };
         if spec.mode.is_job() {
-            self.reconcile_job(&spec, soft_state, scheduler, new_id);
-            let next_timer = self.next_timer;
-            self.emit(changes);
-            return next_timer;
+            self.reconcile_job(spec, soft_state, new_id);
+        } else {
+            self.update_desired_slots(spec)?;
+            self.begin_rollout(spec);
+            let has_begun = rollout_state(&self.rollout) != initial_state;
+            self.count_failures(soft_state);
+            if !self.is_complete && (has_begun || rollout_state(&self.rollout) != initial_state) {
+                return Err(NeedsAllSlots);
+            }
+            // The failures may have triggered a rollback to a revision with different slots.
+            // Recompute the slots before stopping any task.
+            let target = self.specs.get(&self.target_revision()).unwrap_or(spec);
+            if !Arc::ptr_eq(target, spec) {
+                self.update_desired_slots(target)?;
+            }
+            self.stop_undesired_slots(target);
+            self.reconcile_slots(target, soft_state, new_id);
+            self.bind_volumes();
+            self.finish_rollout(target, soft_state);
         }
-        let slots = self.desired_slots(&spec, scheduler);
-        self.begin_rollout(&spec, &slots, scheduler);
-        self.count_failures(soft_state);
-        // The failures may have triggered a rollback to a revision with different slots. Recompute
-        // the slots before stopping any task.
-        let (spec, slots) = match self.specs.get(&self.target_revision()) {
-            Some(other) if !Arc::ptr_eq(other, &spec) => (other.clone(), self.desired_slots(other, scheduler)),
-            _ => (spec, slots),
-        };
-        self.stop_undesired_slots(&spec, &slots);
-        self.reconcile_slots(&spec, &slots, soft_state, scheduler, new_id);
-        self.bind_volumes();
-        self.finish_rollout(&spec, &slots, soft_state, scheduler);
-        self.reap(&slots, soft_state);
-        let next_timer = self.next_timer;
-        self.emit(changes);
-        next_timer
+        self.reap(soft_state);
+        self.index_capacity_waits();
+        self.index_volumes();
+        self.emit(plan);
+        Ok(())
     }
 
-    fn emit(self, changes: &mut Vec<Change>) {
+    fn emit(self, plan: &mut Plan) {
+        plan.visited_tasks += self.tasks.count();
         match (self.stored_rollout, self.rollout) {
             (Some(old), Some(new)) if *old == new => {}
             (None, None) => {}
-            (_, Some(new)) => changes.push(Change::PutRollout(new)),
-            (Some(_), None) => changes.push(Change::RemoveRollout(self.service.id)),
+            (_, Some(new)) => plan.changes.push(Change::PutRollout(new)),
+            (Some(_), None) => plan.changes.push(Change::RemoveRollout(self.service.id)),
         }
-        if self.moves != *self.stored_moves {
-            changes.push(Change::PutRebalance(Rebalance {
-                service: self.service.id,
-                moves: self.moves,
-                is_automatic: true,
-            }));
+        if self.input.moves(self.service.id).is_some_and(|stored| *stored != self.moves) {
+            let rebalance = Rebalance { service: self.service.id, moves: self.moves, is_automatic: true };
+            plan.changes.push(Change::PutRebalance(rebalance));
         }
-        changes.extend(self.tasks.into_changes());
+        plan.changes.extend(self.tasks.into_changes());
+    }
+
+    fn scheduler(&self) -> &Scheduler {
+        self.reservations.scheduler()
     }
 
     /// Returns the revision that all slots should run.
@@ -348,9 +273,10 @@ impl<'a> ServiceReconciler<'a> {
         if rolling_back { spec.rollback } else { spec.update }
     }
 
-    fn wake_at(&mut self, at: MonoTime) {
+    /// Reconciles `slot` again at this time. Without a slot, reconciles the whole service.
+    fn wake_at(&mut self, slot: impl Into<Option<Slot>>, at: MonoTime) {
         if at > self.now.mono {
-            self.next_timer = Some(self.next_timer.map_or(at, |timer| timer.min(at)));
+            self.worklist.set_timer(self.service.id, slot.into(), at);
         }
     }
 
@@ -398,10 +324,10 @@ impl<'a> ServiceReconciler<'a> {
         if !self.specs.get(&revision).is_some_and(is_at_most_once) {
             return true;
         }
-        let others = self.tasks.all().filter(|t| t.slot == slot && Some(t.id) != except);
+        let others = self.tasks.in_slot(slot).filter(|t| Some(t.id) != except);
         let until = others.filter_map(|t| self.may_run_until(t, soft_state)).max();
         if let Some(until) = until {
-            self.wake_at(until);
+            self.wake_at(slot, until);
         }
         until.is_none()
     }

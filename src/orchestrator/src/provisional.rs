@@ -8,12 +8,14 @@
 //! ordinary second task in that slot: the leader adopts it if the slot needs it, and otherwise stops
 //! it once the other task is serving.
 
-use super::{ReconcileInput, ServiceState, scheduler_with_reservations};
+use super::ReconcileInput;
+use super::reservations::Reservations;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::Addresses;
 use peer_model::node::Liveness;
 use peer_model::record::RevisionId;
+use peer_model::service::Service;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
@@ -40,19 +42,20 @@ pub fn provisional_tasks(
     if reachable * 3 < members().count() || is_injected(Bug::NoProvisionalReplicas) {
         return Vec::new();
     }
-    let mut scheduler = scheduler_with_reservations(input);
+    let mut scheduler = Reservations::new(input).into_scheduler();
     let mut tasks = Vec::new();
-    for (service, state) in &input.services {
-        let Some(Vacancy { slot, revision, spec, current, tried }) = Vacancy::of(state, input) else { continue };
-        let request = PlacementRequest { service: *service, spec, recent_failures: &BTreeMap::new(), replaces: None };
+    for service in input.records.services() {
+        let Some(Vacancy { slot, revision, spec, current, tried }) = Vacancy::of(service, input) else { continue };
+        let service = service.id;
+        let request = PlacementRequest { service, spec, recent_failures: &BTreeMap::new(), replaces: None };
         let fits = |node: &NodeId| !tried.contains(node) && scheduler.check_new_task(*node, &request).is_ok();
         let candidates = scheduler.eligible_nodes(current).into_iter().filter(fits);
-        let Some(node) = candidates.min_by_key(|node| rendezvous_hash(*service, *node)) else { continue };
-        scheduler.reserve(node, *service, spec);
+        let Some(node) = candidates.min_by_key(|node| rendezvous_hash(service, *node)) else { continue };
+        scheduler.reserve(node, service, spec);
         if node == me {
             tasks.push(Task {
                 id: new_id(),
-                service: *service,
+                service,
                 slot,
                 node: Some(me),
                 revision,
@@ -83,10 +86,10 @@ struct Vacancy<'a> {
 }
 
 impl<'a> Vacancy<'a> {
-    fn of(state: &'a ServiceState, input: &ReconcileInput) -> Option<Self> {
-        let rollout = state.rollout.filter(|r| r.to == state.service.current);
-        let effective = rollout.map_or(state.service.current, |r| r.target(state.service.rolled_back));
-        let current = state.specs.get(&effective)?;
+    fn of(service: &Service, input: &ReconcileInput<'a>) -> Option<Self> {
+        let rollout = input.current_rollout(service);
+        let effective = rollout.map_or(service.current, |r| r.target(service.rolled_back));
+        let current = input.specs.get(&effective)?;
         let is_injected = is_injected(Bug::ProvisionalIgnoresState) && matches!(current.mode, Mode::Replicated(1..));
         if !current.is_stateless() && !is_injected {
             return None;
@@ -94,12 +97,12 @@ impl<'a> Vacancy<'a> {
         let is_running = |status: Option<&TaskStatus>| status.is_some_and(|s| s.phase == TaskPhase::Running);
         let (mut lost, mut tried) = (Vec::new(), Vec::new());
         for (task, status) in
-            state.tasks.iter().filter(|(task, status)| task.desired.is_live() && !task.is_finished(*status))
+            input.tasks_of(service.id).filter(|(task, status)| task.desired.is_live() && !task.is_finished(*status))
         {
             let Some(node) = task.node else { continue };
-            let is_failing = !is_running(*status) && status.is_some_and(TaskStatus::ever_failed);
+            let is_failing = !is_running(status) && status.is_some_and(TaskStatus::ever_failed);
             if input.nodes.get(&node).is_none_or(|n| n.spec.removed || n.liveness == Liveness::Down) {
-                lost.push((!is_running(*status), task.revision, task.slot));
+                lost.push((!is_running(status), task.revision, task.slot));
             } else if task.is_provisional && is_failing {
                 tried.push(node);
             } else if task.desired == DesiredState::Running {
@@ -110,8 +113,8 @@ impl<'a> Vacancy<'a> {
         // The oldest revision that was running is the most likely one to work.
         let (_, lost_revision, slot) = lost.into_iter().min().filter(|_| tried.len() < MAX_TRIES)?;
         let before_pause = rollout.filter(|r| r.state.is_paused()).and_then(|r| r.from);
-        let revision = before_pause.filter(|from| state.specs.contains_key(from)).unwrap_or(lost_revision);
-        let spec = state.specs.get(&revision)?;
+        let revision = before_pause.filter(|from| input.specs.contains_key(from)).unwrap_or(lost_revision);
+        let spec = input.specs.get(&revision)?;
         if !current.needs_replacement(spec) && before_pause.is_none() {
             return Some(Self { slot, revision: effective, spec: current, current, tried });
         }

@@ -4,12 +4,14 @@
 //! dropped when its task has been replaced, or when the new task cannot run. A rebalancing therefore
 //! always ends, and a failure leaves the old task serving.
 
+use super::reservations::Reservations;
 use super::soft_state::SoftState;
-use super::{Change, ReconcileInput, ServiceReconciler, ServiceState, scheduler_with_reservations};
+use super::{Change, Plan, ReconcileInput, ServiceReconciler};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::MAX_REBALANCE_MOVES;
 use peer_model::node::Liveness;
 use peer_model::rebalance::{Moves, Rebalance, RebalancePolicy};
+use peer_model::service::Service;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase};
 use peer_model::time::MonoTime;
@@ -35,32 +37,37 @@ pub enum RebalanceError {
 /// Plans the rebalancing of `services`, in this order. Each result takes the earlier moves into
 /// account. If a service is already being rebalanced, its remaining moves are returned.
 pub fn plan_rebalance(input: &ReconcileInput, services: &[ServiceId]) -> Vec<Result<Moves, RebalanceError>> {
-    let mut scheduler = scheduler_with_reservations(input);
-    let plan = |id: &ServiceId| match input.services.get(id) {
-        Some(state) if !state.moves.is_empty() => Ok(state.moves.clone()),
-        Some(state) => Ok(Distribution::of(state, input)?.plan_moves(&mut scheduler, |_| true)),
-        None => Err(RebalanceError::NotConverged),
+    let mut scheduler = Reservations::new(input).into_scheduler();
+    let plan = |id: &ServiceId| match (input.records.service(*id), input.moves(*id)) {
+        (Some(_), Some(moves)) => Ok(moves.clone()),
+        (Some(service), None) => Ok(Distribution::of(service, input)?.plan_moves(&mut scheduler, |_| true)),
+        (None, _) => Err(RebalanceError::NotConverged),
     };
     services.iter().map(plan).collect()
 }
 
 /// Starts the rebalancings that the cluster's policy asks for, if a check is due. Moves tasks only
 /// to nodes that have been ready for the rebalancing delay, so that a flapping node causes no churn.
+///
+/// `is_settled` returns whether a service's records are reconciled and unchanged in this plan.
 pub(super) fn rebalance_automatically(
     input: &ReconcileInput,
+    is_settled: impl Fn(ServiceId) -> bool,
     soft_state: &mut SoftState,
-    scheduler: &mut Scheduler,
+    scheduler: &Scheduler,
     now: MonoTime,
-    changes: &mut Vec<Change>,
+    plan: &mut Plan,
 ) {
     if !soft_state.take_rebalance_check(input, now) || input.rebalance_policy == RebalancePolicy::Off {
         return;
     }
-    for (id, state) in &input.services {
-        // A service that is not idle has changed in this plan, so `state` is outdated.
-        let is_candidate =
-            state.moves.is_empty() && soft_state.idle_until(*id, now).is_some() && soft_state.may_rebalance(*id, now);
-        let Some(distribution) = is_candidate.then(|| Distribution::of(state, input).ok()).flatten() else { continue };
+    let mut scheduler = scheduler.clone();
+    for service in input.records.services() {
+        let id = service.id;
+        let is_candidate = input.moves(id).is_none() && is_settled(id) && soft_state.may_rebalance(id, now);
+        let Some(distribution) = is_candidate.then(|| Distribution::of(service, input).ok()).flatten() else {
+            continue;
+        };
         let is_covered = input.rebalance_policy == RebalancePolicy::Even || distribution.tasks.len() == 1;
         if !is_covered || !distribution.spec.is_stateless() {
             continue;
@@ -68,10 +75,10 @@ pub(super) fn rebalance_automatically(
         let failing_nodes = distribution.failing_nodes.clone();
         let is_allowed =
             |node| soft_state.is_stable(node, input.rebalance_delay, now) && !failing_nodes.contains(&node);
-        let moves = distribution.plan_moves(scheduler, is_allowed);
+        let moves = distribution.plan_moves(&mut scheduler, is_allowed);
         if !moves.is_empty() {
-            soft_state.record_rebalance(*id, &moves, input.rebalance_delay, now);
-            changes.push(Change::PutRebalance(Rebalance { service: *id, moves, is_automatic: true }));
+            soft_state.record_rebalance(id, &moves, input.rebalance_delay, now);
+            plan.changes.push(Change::PutRebalance(Rebalance { service: id, moves, is_automatic: true }));
         }
     }
 }
@@ -87,28 +94,28 @@ struct Distribution<'a> {
 }
 
 impl<'a> Distribution<'a> {
-    fn of(state: &'a ServiceState, input: &'a ReconcileInput) -> Result<Self, RebalanceError> {
-        let rollout = state.rollout.filter(|r| r.to == state.service.current);
-        let revision = rollout.map_or(state.service.current, |r| r.target(state.service.rolled_back));
-        let spec = state.specs.get(&revision).ok_or(RebalanceError::NotConverged)?;
+    fn of(service: &Service, input: &'a ReconcileInput) -> Result<Self, RebalanceError> {
+        let rollout = input.current_rollout(service);
+        let revision = rollout.map_or(service.current, |r| r.target(service.rolled_back));
+        let spec = input.specs.get(&revision).ok_or(RebalanceError::NotConverged)?;
         let Mode::Replicated(replicas) = spec.mode else { return Err(RebalanceError::NotReplicated) };
         let (mut tasks, mut failing_nodes) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
         if replicas <= 1 {
-            return Ok(Self { service: state.service.id, spec, nodes: input.nodes, tasks, failing_nodes });
+            return Ok(Self { service: service.id, spec, nodes: input.nodes, tasks, failing_nodes });
         }
         let mut is_converged = rollout.is_none_or(|r| !r.state.is_active() && !r.state.is_paused());
-        for (task, status) in &state.tasks {
-            if spec.has_local_data() || !spec.volume_claims(spec, state.service.public_id(), task.slot).is_empty() {
+        for (task, status) in input.tasks_of(service.id) {
+            if spec.has_local_data() || !spec.volume_claims(spec, service.public_id(), task.slot).is_empty() {
                 return Err(RebalanceError::HasLocalData);
             }
             let phase = status.map_or(TaskPhase::Pending, |status| status.phase);
-            let is_current = || state.specs.get(&task.revision).is_some_and(|old| !spec.needs_replacement(old));
+            let is_current = || input.specs.get(&task.revision).is_some_and(|old| !spec.needs_replacement(old));
             let is_running = |node| {
                 phase == TaskPhase::Running && input.nodes.get(&node).is_some_and(|n| n.liveness <= Liveness::Suspect)
             };
             match task.node {
                 Some(node) if task.desired.is_live() && is_running(node) && is_current() => {
-                    tasks.entry(node).or_default().push(*task);
+                    tasks.entry(node).or_default().push(task);
                 }
                 _ if task.desired.is_live() => is_converged = false,
                 Some(node)
@@ -123,7 +130,7 @@ impl<'a> Distribution<'a> {
             return Err(RebalanceError::NotConverged);
         }
         tasks.values_mut().for_each(|tasks| tasks.sort_unstable_by_key(|task| task.slot));
-        Ok(Self { service: state.service.id, spec, nodes: input.nodes, tasks, failing_nodes })
+        Ok(Self { service: service.id, spec, nodes: input.nodes, tasks, failing_nodes })
     }
 
     /// Repeatedly moves a task from the most crowded node to the least crowded one, while that makes
@@ -184,7 +191,7 @@ impl ServiceReconciler<'_> {
             !self.is_outdated(task)
                 && self.is_serving(task)
                 && self.nodes.get(target).is_some_and(is_available)
-                && !self.tasks.live().any(has_failed)
+                && !self.tasks.live_in_slot(task.slot).any(has_failed)
         };
         let is_movable = !is_updating && !spec.has_local_data();
         self.moves =

@@ -26,7 +26,8 @@
 //! checked again before it is stopped, and is kept if it is serving by then.
 
 use super::ServiceReconciler;
-use super::slots::{DesiredSlots, SlotTasks};
+use super::slot_index::{Mark, Priority, Queue};
+use super::slots::SlotTasks;
 use super::soft_state::SoftState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -37,13 +38,12 @@ use peer_model::record::RevisionId;
 use peer_model::spec::{DEFAULT_STOP_GRACE, Order, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_model::time::MonoTime;
-use peer_scheduler::{NodeInfo, PlacementRequest, Scheduler};
-use std::collections::BTreeSet;
+use peer_scheduler::{NodeInfo, PlacementRequest};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Number of failures on one node after which a task is moved to another node.
-const MOVE_AFTER_FAILURES: usize = 3;
+pub(super) const MOVE_AFTER_FAILURES: usize = 3;
 /// Extra time for a container to end, beyond its drain and stop grace periods, before its slot
 /// proceeds without it. The worker keeps trying to stop it. Swarm's updater waits 60 s in total.
 const STOP_SLACK: Duration = Duration::from_secs(60);
@@ -93,40 +93,38 @@ impl ServiceReconciler<'_> {
     pub(super) fn reconcile_slots(
         &mut self,
         spec: &ServiceSpec,
-        slots: &DesiredSlots,
         soft_state: &mut SoftState,
-        scheduler: &mut Scheduler,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
-        if let Some(deadline) = soft_state.next_engine_loss(self.now.mono) {
-            self.wake_at(deadline);
-        }
-        self.stop_tasks_on_lost_nodes(slots, soft_state);
+        self.stop_tasks_on_lost_nodes(soft_state);
         self.stop_tasks_after_leader_change();
         self.stop_tasks_with_port_conflict();
         self.stop_tasks_without_data();
         self.drop_obsolete_moves(spec, soft_state);
         // Fill empty slots first, so that they count against the budget before any other task is
         // stopped.
-        let mut by_slot = self.slot_tasks(slots, soft_state);
-        self.fill_empty_slots(&mut by_slot, soft_state, scheduler, new_id);
+        let mut by_slot = self.slot_tasks(soft_state);
+        self.fill_empty_slots(&mut by_slot, soft_state, new_id);
         for _ in 0..MAX_PASSES {
             self.desired_state_changed = false;
-            let unavailable = self.count_scaled_down_in_transition(slots, soft_state)
-                + self.count_unavailable_slots(spec, &by_slot, soft_state, scheduler);
-            let mut remaining_budget = self.disruption_budget(spec).saturating_sub(unavailable);
+            self.mark_unplaced_slots();
+            self.mark_scaled_down_in_transition(soft_state);
+            self.mark_unavailable_slots(spec, &by_slot, soft_state);
+            let mut remaining_budget = self.disruption_budget(spec).saturating_sub(self.index.count(Mark::Unavailable));
             for (_, tasks) in &by_slot {
-                self.advance_slot(spec, tasks, &mut remaining_budget, soft_state, scheduler);
+                self.advance_slot(spec, tasks, &mut remaining_budget, soft_state);
             }
             if !self.desired_state_changed {
                 break;
             }
-            by_slot = self.slot_tasks(slots, soft_state);
+            by_slot = self.slot_tasks(soft_state);
         }
-        self.fill_empty_slots(&mut by_slot, soft_state, scheduler, new_id);
+        self.fill_empty_slots(&mut by_slot, soft_state, new_id);
         self.adopt_provisional_tasks(&by_slot);
-        self.place_pending_tasks(scheduler);
-        self.start_replacements(spec, &by_slot, soft_state, scheduler, new_id);
+        self.place_pending_tasks();
+        self.mark_unplaced_slots();
+        self.enqueue_replacements(spec, &by_slot, soft_state);
+        self.start_replacements(spec, soft_state, new_id);
         self.moves.retain(|id, _| self.tasks[*id].desired.is_live());
     }
 
@@ -145,12 +143,12 @@ impl ServiceReconciler<'_> {
     ///
     /// The node stops the containers if it returns. A task that can run nowhere else, because it is
     /// global or has bound volumes, is kept and resumes when its node returns.
-    pub(super) fn stop_tasks_on_lost_nodes(&mut self, slots: &DesiredSlots, soft_state: &mut SoftState) {
+    pub(super) fn stop_tasks_on_lost_nodes(&mut self, soft_state: &mut SoftState) {
         let is_reschedulable =
-            |t: &&Task| t.desired.is_live() && slots.desired.contains(&t.slot) && matches!(t.slot, Slot::Replica(_));
-        let candidates: Vec<(TaskId, NodeId)> =
-            self.tasks.all().filter(is_reschedulable).filter_map(|t| Some((t.id, t.node?))).collect();
-        for (id, node) in candidates {
+            |t: &&Task| t.desired.is_live() && self.is_desired(t.slot) && matches!(t.slot, Slot::Replica(_));
+        let candidates: Vec<(TaskId, Slot, NodeId)> =
+            self.tasks.all().filter(is_reschedulable).filter_map(|t| Some((t.id, t.slot, t.node?))).collect();
+        for (id, slot, node) in candidates {
             if !self.is_lost(node, soft_state) || self.tasks.status(id).is_some_and(|s| s.will_not_restart) {
                 continue;
             }
@@ -160,16 +158,16 @@ impl ServiceReconciler<'_> {
             let has_local_data = self.specs.get(&self.tasks[id].revision).is_some_and(|spec| spec.has_local_data());
             let engine_down = soft_state.engine_down_since(node).filter(|_| has_local_data && !self.is_down(node));
             if let Some(until) = engine_down.map(|since| since + RESTART_GRACE).filter(|until| *until > self.now.mono) {
-                self.wake_at(until);
+                self.wake_at(slot, until);
                 continue;
             }
             if let Some(until) = self.may_run_until(&self.tasks[id], soft_state) {
-                self.wake_at(until);
+                self.wake_at(slot, until);
                 continue;
             }
-            match soft_state.take_reschedule_token(self.now.mono) {
+            match soft_state.take_reschedule_token(self.input.records, self.now.mono) {
                 Ok(()) => self.advance_desired_state(id, DesiredState::Shutdown, "its node is down"),
-                Err(deadline) => self.wake_at(deadline),
+                Err(deadline) => self.wake_at(slot, deadline),
             }
         }
     }
@@ -181,7 +179,8 @@ impl ServiceReconciler<'_> {
     /// the next.
     fn stop_tasks_after_leader_change(&mut self) {
         let stopped = |t: &Task| self.phase(t.id) == TaskPhase::Shutdown;
-        let is_conflicting = |t: &&Task| t.desired.is_live() && (stopped(t) || self.inherited.contains(&t.id));
+        let is_inherited = |t: &Task| t.node.is_none() && (self.input.is_inherited)(t.id);
+        let is_conflicting = |t: &&Task| t.desired.is_live() && (stopped(t) || is_inherited(t));
         for id in self.tasks.all().filter(is_conflicting).map(|t| t.id).collect::<Vec<_>>() {
             self.advance_desired_state(id, DesiredState::Shutdown, "cancelled after a leader change");
         }
@@ -191,15 +190,14 @@ impl ServiceReconciler<'_> {
         &mut self,
         by_slot: &mut [(Slot, SlotTasks)],
         soft_state: &SoftState,
-        scheduler: &mut Scheduler,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         for (slot, tasks) in by_slot.iter_mut().filter(|(_, tasks)| tasks.current.is_none()) {
-            let revision = self.revision_for_empty_slot(*slot, scheduler);
+            let revision = self.revision_for_empty_slot(*slot);
             let can_start = self.can_start_in_slot(*slot, None, revision, soft_state);
             let desired = if can_start { DesiredState::Running } else { DesiredState::Ready };
             let id = new_id();
-            self.create_task(id, *slot, revision, None, desired, scheduler);
+            self.create_task(id, *slot, revision, None, desired);
             tasks.current = Some(id);
         }
     }
@@ -211,7 +209,6 @@ impl ServiceReconciler<'_> {
         revision: RevisionId,
         replaces: Option<TaskId>,
         desired: DesiredState,
-        scheduler: &mut Scheduler,
     ) {
         // This includes a task that refills a slot after a node failure, because it also runs the
         // new revision.
@@ -231,10 +228,10 @@ impl ServiceReconciler<'_> {
             message: String::new(),
             addresses: Addresses::new(),
         };
-        if self.needs_volumes(&task) || self.needs_stop_first_fallback(&task, scheduler) {
+        if self.needs_volumes(&task) || self.needs_stop_first_fallback(&task) {
             task.desired = DesiredState::Ready;
         }
-        self.place(&mut task, scheduler);
+        self.place(&mut task);
         self.tasks.put(task);
     }
 
@@ -248,7 +245,6 @@ impl ServiceReconciler<'_> {
         tasks: &SlotTasks,
         remaining_budget: &mut usize,
         soft_state: &SoftState,
-        scheduler: &Scheduler,
     ) {
         let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
         if !tasks.surplus.is_empty() && self.is_serving(&current) {
@@ -257,9 +253,9 @@ impl ServiceReconciler<'_> {
             }
         }
         let Some(successor) = tasks.successor.map(|id| self.tasks[id].clone()) else {
-            return self.advance_slot_without_successor(&current, soft_state, scheduler);
+            return self.advance_slot_without_successor(&current, soft_state);
         };
-        if let Some(reason) = self.cancellation_reason(spec, &current, &successor, soft_state, scheduler) {
+        if let Some(reason) = self.cancellation_reason(spec, &current, &successor, soft_state) {
             self.advance_desired_state(successor.id, DesiredState::Shutdown, reason);
             return;
         }
@@ -273,7 +269,7 @@ impl ServiceReconciler<'_> {
             if self.is_serving(&current) && self.is_stop_first_fallback(spec, &successor) {
                 return; // The old task has recovered. See `cancellation_reason`.
             }
-            let cause = self.replacement_cause(spec, &current, soft_state, scheduler);
+            let cause = self.replacement_cause(spec, &current, soft_state);
             let unbounded = is_injected(Bug::DrainIgnoresBudget) && cause == Some(ReplacementCause::Drained);
             if self.is_serving(&current) && !self.is_serving(&successor) && !unbounded {
                 if self.uses_surge(&current, cause.as_ref()) {
@@ -282,7 +278,8 @@ impl ServiceReconciler<'_> {
                 let Some(remaining) = remaining_budget.checked_sub(1) else {
                     // The budget is exhausted. A slot that uses the budget may be waiting for the
                     // capacity that this successor reserves, so release that capacity.
-                    if self.unplaced_tasks().any(|t| !self.is_slot_serving(t.slot)) {
+                    self.index.set(Mark::Blocked, current.slot, true);
+                    if self.index.count(Mark::Starved) > 0 {
                         self.advance_desired_state(
                             successor.id,
                             DesiredState::Shutdown,
@@ -300,8 +297,8 @@ impl ServiceReconciler<'_> {
 
     /// Advances a slot that has no successor. Cancels an unplaced task of an old revision, and
     /// starts a prepared task once its predecessor has stopped.
-    fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState, scheduler: &Scheduler) {
-        if current.node.is_none() && current.revision != self.revision_for_empty_slot(current.slot, scheduler) {
+    fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState) {
+        if current.node.is_none() && current.revision != self.revision_for_empty_slot(current.slot) {
             self.advance_desired_state(current.id, DesiredState::Shutdown, "superseded before it was placed");
             return;
         }
@@ -314,13 +311,13 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Returns the live tasks that have no node yet.
-    fn unplaced_tasks(&self) -> impl Iterator<Item = &Task> {
-        self.tasks.all().filter(|t| t.node.is_none() && t.desired.is_live())
-    }
-
-    fn is_slot_serving(&self, slot: Slot) -> bool {
-        self.tasks.all().any(|t| t.slot == slot && t.desired.is_live() && self.is_serving(t))
+    fn mark_unplaced_slots(&mut self) {
+        for slot in self.tasks.slots() {
+            let is_unplaced = self.tasks.live_in_slot(slot).any(|task| task.node.is_none());
+            let is_starved = is_unplaced && !self.tasks.live_in_slot(slot).any(|task| self.is_serving(task));
+            self.index.set(Mark::Unplaced, slot, is_unplaced);
+            self.index.set(Mark::Starved, slot, is_starved);
+        }
     }
 
     /// Returns whether a successor can stop waiting for `old`: it has ended, its node is lost, or
@@ -333,7 +330,7 @@ impl ServiceReconciler<'_> {
         }
         let grace = self.specs.get(&old.revision).map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace());
         let until = soft_state.stopping_since(old.id).unwrap_or(self.now.mono) + grace.saturating_mul(2) + STOP_SLACK;
-        self.wake_at(until);
+        self.wake_at(old.slot, until);
         until <= self.now.mono
     }
 
@@ -344,15 +341,8 @@ impl ServiceReconciler<'_> {
         current: &Task,
         successor: &Task,
         soft_state: &SoftState,
-        scheduler: &Scheduler,
     ) -> Option<&'static str> {
-        let revision = self.revision_for_new_tasks();
-        let stale = successor.revision != revision && {
-            match (self.specs.get(&revision), self.specs.get(&successor.revision)) {
-                (Some(desired_spec), Some(actual_spec)) => desired_spec.needs_replacement(actual_spec),
-                _ => true,
-            }
-        };
+        let stale = self.needs_replacement(successor, self.revision_for_new_tasks());
         if self.is_serving(successor) {
             // A serving successor takes over, unless it is outdated and the old task is still
             // serving.
@@ -363,7 +353,7 @@ impl ServiceReconciler<'_> {
         }
         // Between two attempts, a failing task looks like one that is starting. Cancel only if the
         // old task is actually serving.
-        if self.is_serving(current) && self.replacement_cause(spec, current, soft_state, scheduler).is_none() {
+        if self.is_serving(current) && self.replacement_cause(spec, current, soft_state).is_none() {
             return Some("no longer needed");
         }
         if self.is_serving(current) && self.is_stop_first_fallback(spec, successor) {
@@ -371,12 +361,12 @@ impl ServiceReconciler<'_> {
             // period, or if start-first has become possible.
             let monitor = self.update_config(spec).monitor;
             let since = soft_state.running_since(current.id).unwrap_or(self.now.mono);
-            self.wake_at(since + monitor);
-            if self.now.mono.since(since) >= monitor || self.fits_start_first(successor, scheduler) {
+            self.wake_at(current.slot, since + monitor);
+            if self.now.mono.since(since) >= monitor || self.fits_start_first(successor) {
                 return Some("replacement cancelled: the old task is healthy again");
             }
         }
-        if self.needs_stop_first_fallback(successor, scheduler) {
+        if self.needs_stop_first_fallback(successor) {
             return Some("replacement restarted as stop-first: no capacity for both tasks");
         }
         let node = successor.node.and_then(|n| self.nodes.get(&n))?;
@@ -384,7 +374,7 @@ impl ServiceReconciler<'_> {
             return Some("node is drained");
         }
         let is_failing = self.phase(successor.id) >= TaskPhase::Failed;
-        if is_failing && !self.is_outdated(current) && self.should_move_after_failures(successor, spec, scheduler) {
+        if is_failing && !self.is_outdated(current) && self.should_move_after_failures(successor, spec) {
             return Some("failed repeatedly on this node");
         }
         // Preparation failed. A worker does not retry a task whose desired state is `Ready`.
@@ -392,13 +382,7 @@ impl ServiceReconciler<'_> {
     }
 
     /// Returns the reason why `task` must be replaced, if any.
-    fn replacement_cause(
-        &self,
-        spec: &ServiceSpec,
-        task: &Task,
-        soft_state: &SoftState,
-        scheduler: &Scheduler,
-    ) -> Option<ReplacementCause> {
+    fn replacement_cause(&self, spec: &ServiceSpec, task: &Task, soft_state: &SoftState) -> Option<ReplacementCause> {
         let node = self.nodes.get(&task.node?)?;
         if self.is_lost(node.id, soft_state) {
             return None; // Handled by `stop_tasks_on_lost_nodes`.
@@ -434,37 +418,38 @@ impl ServiceReconciler<'_> {
         if node.is_ready() {
             let task_spec =
                 if self.is_outdated(task) { self.specs.get(&task.revision).map(Arc::as_ref) } else { Some(spec) };
-            if let Some(Err(error)) = task_spec.map(|task_spec| scheduler.check_running_task(node.id, task_spec)) {
+            if let Some(Err(error)) = task_spec.map(|task_spec| self.scheduler().check_running_task(node.id, task_spec))
+            {
                 return Some(ReplacementCause::NodeUnsuitable(error.to_string()));
             }
         }
         if self.moves.contains_key(&task.id) {
             return Some(ReplacementCause::Rebalanced);
         }
-        (failing && self.should_move_after_failures(task, spec, scheduler)).then_some(ReplacementCause::FailingOnNode)
+        (failing && self.should_move_after_failures(task, spec)).then_some(ReplacementCause::FailingOnNode)
     }
 
     /// Returns whether the task has failed repeatedly and another node is available.
     ///
     /// Tasks with a restart limit are never moved. A move resets the attempt count, so the limit
     /// would never be reached.
-    pub(super) fn should_move_after_failures(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> bool {
+    pub(super) fn should_move_after_failures(&self, task: &Task, spec: &ServiceSpec) -> bool {
         let failed_repeatedly = self.tasks.status(task.id).is_some_and(|s| s.crash_count() >= MOVE_AFTER_FAILURES);
         failed_repeatedly
             && spec.task.restart.max_attempts == 0
             && !self.is_with_data(task)
-            && self.has_alternative_node(task, spec, scheduler)
+            && self.has_alternative_node(task, spec)
     }
 
     /// Returns whether another ready, eligible node has capacity and no recent failure of this
     /// revision.
-    fn has_alternative_node(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> bool {
+    fn has_alternative_node(&self, task: &Task, spec: &ServiceSpec) -> bool {
         let recent_failures = self.failures_by_node(task.revision);
         let request =
             PlacementRequest { service: task.service, spec, recent_failures: &recent_failures, replaces: None };
         let is_ready = |id: &NodeId| self.nodes.get(id).is_some_and(NodeInfo::is_ready);
-        let has_capacity = |id: &NodeId| scheduler.check_new_task(*id, &request).is_ok();
-        let eligible = scheduler.eligible_nodes(spec);
+        let has_capacity = |id: &NodeId| self.scheduler().check_new_task(*id, &request).is_ok();
+        let eligible = self.scheduler().eligible_nodes(spec);
         eligible
             .iter()
             .any(|id| is_ready(id) && Some(*id) != task.node && !recent_failures.contains_key(id) && has_capacity(id))
@@ -484,7 +469,7 @@ impl ServiceReconciler<'_> {
     fn uses_surge(&self, current: &Task, cause: Option<&ReplacementCause>) -> bool {
         let tolerates_surge = |new_spec: &Arc<ServiceSpec>| {
             new_spec.tolerates_extra_replica()
-                && !new_spec.task.container.files.iter().any(|file| (self.is_template)(file))
+                && !new_spec.task.container.files.iter().any(|file| self.input.records.is_template(file))
         };
         matches!(cause, Some(ReplacementCause::Drained | ReplacementCause::Rebalanced))
             && self.is_serving(current)
@@ -508,103 +493,126 @@ impl ServiceReconciler<'_> {
         }
     }
 
-    /// Counts the slots that use the disruption budget.
+    /// Marks the slots that use the disruption budget.
     ///
     /// These are slots that are not serving again yet, or that resumed less than the update delay
     /// ago. A prepared successor may have to wait for them before its old task is stopped.
-    fn count_unavailable_slots(
-        &mut self,
-        spec: &ServiceSpec,
-        by_slot: &[(Slot, SlotTasks)],
-        soft_state: &SoftState,
-        scheduler: &Scheduler,
-    ) -> usize {
-        let mut unavailable = 0;
-        for (_, tasks) in by_slot {
-            let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { continue };
+    fn mark_unavailable_slots(&mut self, spec: &ServiceSpec, by_slot: &[(Slot, SlotTasks)], soft_state: &SoftState) {
+        for (slot, tasks) in by_slot {
             let is_serving =
                 [tasks.current, tasks.successor].iter().flatten().any(|id| self.is_serving(&self.tasks[*id]));
-            let may_use_budget = !is_serving || tasks.successor.is_none();
-            unavailable += usize::from(
-                may_use_budget && self.is_in_transition(spec, &current, tasks.successor, soft_state, scheduler),
-            );
+            let current = tasks.current.filter(|_| !is_serving || tasks.successor.is_none());
+            let is_unavailable = current.is_some_and(|id| self.is_in_transition(spec, id, tasks.successor, soft_state));
+            self.index.set(Mark::Unavailable, *slot, is_unavailable);
         }
-        unavailable
     }
 
-    /// Counts the slots that were scaled down while their replaced task was still stopping.
+    /// Marks the slots that were scaled down while their replaced task was still stopping.
     ///
     /// They count against the budget because the service may be scaled up again immediately.
     /// Otherwise both these slots and the next batch would be unavailable.
-    fn count_scaled_down_in_transition(&mut self, slots: &DesiredSlots, soft_state: &SoftState) -> usize {
+    fn mark_scaled_down_in_transition(&mut self, soft_state: &SoftState) {
         // A task that was live when its slot was scaled down has the desired state `Remove`.
         // `Shutdown` therefore means that it was replaced.
         let was_replaced = |t: &&Task| t.desired == DesiredState::Shutdown && !self.is_terminal(t.id);
-        let is_scaled_down = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && !slots.desired.contains(&t.slot);
+        let is_scaled_down = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && !self.is_desired(t.slot);
         let scaled_down: Vec<_> =
             self.tasks.all().filter(was_replaced).filter(is_scaled_down).map(|t| (t.id, t.slot)).collect();
-        let stopping = scaled_down.into_iter().filter(|(id, _)| !self.has_stopped(Some(*id), soft_state));
-        stopping.map(|(_, slot)| slot).collect::<BTreeSet<_>>().len()
-    }
-
-    /// Creates successors for the tasks that need replacement, as far as the disruption budget
-    /// allows.
-    fn start_replacements(
-        &mut self,
-        spec: &ServiceSpec,
-        by_slot: &[(Slot, SlotTasks)],
-        soft_state: &SoftState,
-        scheduler: &mut Scheduler,
-        new_id: &mut dyn FnMut() -> TaskId,
-    ) {
-        let limit = self.disruption_budget(spec);
-        let (mut in_transition, mut unplaced_count, mut prepared, mut surging) = (0, 0, 0, 0);
-        let mut waiting = Vec::new();
-        for (slot, tasks) in by_slot {
-            let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { continue };
-            if self.is_in_transition(spec, &current, tasks.successor, soft_state, scheduler) {
-                let successor = tasks.successor.map(|id| &self.tasks[id]);
-                let cause = successor.and_then(|_| self.replacement_cause(spec, &current, soft_state, scheduler));
-                if self.uses_surge(&current, cause.as_ref()) {
-                    surging += 1;
-                } else if successor.is_some_and(|s| self.is_prepared(spec, &current, s)) {
-                    prepared += 1;
-                } else {
-                    in_transition += 1;
-                    unplaced_count += usize::from(successor.is_some_and(|s| s.node.is_none()));
-                }
-            } else if tasks.successor.is_none()
-                && let Some(cause) = self.replacement_cause(spec, &current, soft_state, scheduler)
-            {
-                let failed_attempts =
-                    self.failed_successors(&current).filter(|t| t.revision == self.revision_for_new_tasks()).count();
-                waiting.push(((failed_attempts, self.is_serving(&current), *slot), current, cause));
+        for (id, slot) in scaled_down {
+            if !self.has_stopped(Some(id), soft_state) {
+                self.index.set(Mark::Unavailable, slot, true);
             }
         }
-        // Slots with fewer failed attempts go first. An attempt can take longer than a slot's
-        // backoff, so other slots could otherwise starve. Among equals, slots that are not serving
-        // go first.
-        waiting.sort_by_key(|(priority, ..)| *priority);
-        for ((.., slot), current, cause) in waiting {
-            let unbounded = is_injected(Bug::DrainIgnoresBudget) && cause == ReplacementCause::Drained;
+    }
+
+    /// Marks the slots whose replacement is in progress, and queues those that need one.
+    fn enqueue_replacements(&mut self, spec: &ServiceSpec, by_slot: &[(Slot, SlotTasks)], soft_state: &SoftState) {
+        for (slot, tasks) in by_slot {
+            let Some(id) = tasks.current else { continue };
+            let is_in_transition = self.is_in_transition(spec, id, tasks.successor, soft_state);
+            let current = &self.tasks[id];
+            let cause = self.replacement_cause(spec, current, soft_state);
+            if matches!(cause, Some(ReplacementCause::NodeUnsuitable(_))) && tasks.successor.is_some() {
+                // The replacement is cancelled if other tasks leave an overloaded node first.
+                self.index.set(Mark::AwaitsCapacity, *slot, true);
+            }
+            if is_in_transition {
+                self.mark_transition(spec, id, tasks.successor, cause.as_ref());
+            } else if tasks.successor.is_none() && cause.is_some() {
+                let is_serving = self.is_serving(current);
+                let queue = if !is_serving {
+                    Queue::NotServing
+                } else if self.uses_surge(current, cause.as_ref()) {
+                    Queue::Surge
+                } else if !self.is_outdated(current) && self.update_order(spec, *slot) == Order::StopFirst {
+                    Queue::Preparable
+                } else {
+                    Queue::Serving
+                };
+                let failed_attempts =
+                    self.failed_successors(current).filter(|t| t.revision == self.revision_for_new_tasks()).count();
+                self.index.enqueue(queue, Priority { failed_attempts, is_serving, slot: *slot });
+            }
+        }
+    }
+
+    /// Records which part of the disruption budget a slot in transition uses.
+    fn mark_transition(
+        &mut self,
+        spec: &ServiceSpec,
+        current: TaskId,
+        successor: Option<TaskId>,
+        cause: Option<&ReplacementCause>,
+    ) {
+        let (current, successor) = (&self.tasks[current], successor.map(|id| &self.tasks[id]));
+        let mark = match successor {
+            Some(_) if self.uses_surge(current, cause) => Mark::Surging,
+            Some(successor) if self.is_prepared(spec, current, successor) => Mark::Prepared,
+            _ => Mark::InTransition,
+        };
+        let is_unplaced = mark == Mark::InTransition && successor.is_some_and(|task| task.node.is_none());
+        self.index.set(mark, current.slot, true);
+        self.index.set(Mark::SuccessorUnplaced, current.slot, is_unplaced);
+    }
+
+    /// Returns whether the disruption budget allows another replacement from this queue.
+    fn has_budget(&self, queue: Queue, limit: usize) -> bool {
+        let count = |mark| self.index.count(mark);
+        match queue {
+            Queue::Surge => count(Mark::Surging) < MAX_SURGE,
+            Queue::Serving | Queue::Preparable => count(Mark::InTransition) + count(Mark::Prepared) < limit,
             // An unplaced successor may wait forever, or until a failing slot frees capacity. It
             // must therefore not block slots that are not serving.
-            let uses_surge = self.uses_surge(&current, Some(&cause));
-            let within_budget = match self.is_serving(&current) {
-                true if uses_surge => surging < MAX_SURGE,
-                true => in_transition + prepared < limit,
-                false => in_transition - unplaced_count < limit,
-            };
-            let prepare_in_advance = self.is_serving(&current)
-                && !uses_surge
-                && !self.is_outdated(&current)
-                && self.update_order(spec, slot) == Order::StopFirst
-                && in_transition.min(limit) + prepared < limit.saturating_mul(2)
-                && self.unplaced_tasks().next().is_none();
-            if !within_budget && !prepare_in_advance && !unbounded {
+            Queue::NotServing => count(Mark::InTransition) - count(Mark::SuccessorUnplaced) < limit,
+        }
+    }
+
+    fn can_prepare_in_advance(&self, limit: usize) -> bool {
+        let count = |mark| self.index.count(mark);
+        count(Mark::InTransition).min(limit) + count(Mark::Prepared) < limit.saturating_mul(2)
+            && count(Mark::Unplaced) == 0
+    }
+
+    /// Creates successors for the queued slots, as far as the disruption budget allows.
+    fn start_replacements(&mut self, spec: &ServiceSpec, soft_state: &SoftState, new_id: &mut dyn FnMut() -> TaskId) {
+        let limit = self.disruption_budget(spec);
+        let (mut last, mut has_spare_capacity) = (None, true);
+        loop {
+            let may_prepare = has_spare_capacity && self.can_prepare_in_advance(limit);
+            let is_open = |queue| self.has_budget(queue, limit) || queue == Queue::Preparable && may_prepare;
+            let next = self.index.next_queued(last, |queue| is_open(queue) || is_injected(Bug::DrainIgnoresBudget));
+            let Some((priority @ Priority { slot, .. }, queue)) = next else { return };
+            let (is_open, within_budget) = (is_open(queue), self.has_budget(queue, limit));
+            last = Some(priority);
+            self.tasks.load(slot);
+            let Some(current) = self.assign_roles(slot, soft_state).current else { continue };
+            let cause = self.replacement_cause(spec, &self.tasks[current], soft_state);
+            let unbounded = is_injected(Bug::DrainIgnoresBudget) && cause == Some(ReplacementCause::Drained);
+            if !is_open && !unbounded {
                 continue;
             }
-            if self.is_backing_off(&current, spec, soft_state) {
+            if cause.is_none() || self.is_backing_off(&self.tasks[current].clone(), spec, soft_state) {
+                self.index.dequeue(slot);
                 continue;
             }
             let desired = match self.update_order(spec, slot) {
@@ -612,23 +620,17 @@ impl ServiceReconciler<'_> {
                 Order::StartFirst => DesiredState::Running,
             };
             let (id, revision) = (new_id(), self.revision_for_new_tasks());
-            self.create_task(id, slot, revision, Some(current.id), desired, scheduler);
-            if cause == ReplacementCause::Rebalanced && self.tasks[id].node.is_none() {
-                self.tasks.remove(vec![id]);
-                self.moves.remove(&current.id);
-                continue;
-            }
-            if !within_budget && !unbounded && self.tasks[id].node.is_none() {
-                self.tasks.remove(vec![id]); // Prepare in advance only if a node is available now.
-                continue;
-            }
-            if uses_surge {
-                surging += 1;
-            } else if self.is_prepared(spec, &current, &self.tasks[id]) {
-                prepared += 1;
+            self.create_task(id, slot, revision, Some(current), desired);
+            let is_unplaced = self.tasks[id].node.is_none();
+            if is_unplaced && cause == Some(ReplacementCause::Rebalanced) {
+                self.tasks.remove(id);
+                self.moves.remove(&current);
+            } else if is_unplaced && !within_budget && !unbounded {
+                self.tasks.remove(id); // Prepare in advance only if a node is available now.
+                has_spare_capacity = false;
             } else {
-                in_transition += 1;
-                unplaced_count += usize::from(self.tasks[id].node.is_none());
+                self.index.set(Mark::Unplaced, slot, is_unplaced);
+                self.mark_transition(spec, current, Some(id), cause.as_ref());
             }
         }
     }
@@ -649,11 +651,11 @@ impl ServiceReconciler<'_> {
     fn is_in_transition(
         &mut self,
         spec: &ServiceSpec,
-        current: &Task,
+        current: TaskId,
         successor: Option<TaskId>,
         soft_state: &SoftState,
-        scheduler: &Scheduler,
     ) -> bool {
+        let current = &self.tasks[current];
         // A failed task is no longer in transition. The rollout's failure action handles it.
         let has_failed = |id: TaskId| self.tasks.status(id).is_some_and(|s| s.ever_failed());
         // A global service's task or successor on a lost node makes no progress, so it does not use
@@ -674,7 +676,7 @@ impl ServiceReconciler<'_> {
             // that it needs. A task that must itself be replaced does not count either.
             let is_starting = current.node.is_some()
                 && !self.is_serving(current)
-                && self.replacement_cause(spec, current, soft_state, scheduler).is_none();
+                && self.replacement_cause(spec, current, soft_state).is_none();
             return is_starting && !has_failed(current.id) && !self.is_terminal(current.id);
         }
         if !self.is_serving(current) {
@@ -684,7 +686,7 @@ impl ServiceReconciler<'_> {
         let Some(since) = soft_state.running_since(current.id).filter(|_| !delay.is_zero()) else { return false };
         let within_delay = self.now.mono.since(since) < delay;
         if within_delay {
-            self.wake_at(since + delay);
+            self.wake_at(current.slot, since + delay);
         }
         within_delay
     }
@@ -692,7 +694,7 @@ impl ServiceReconciler<'_> {
     /// Returns the failed successors of `current` that are still in the task history.
     fn failed_successors(&self, current: &Task) -> impl Iterator<Item = &Task> {
         let is_former_successor = move |t: &&Task| t.replaces == Some(current.id) && !t.desired.is_live();
-        self.tasks.all().filter(is_former_successor).filter(|t| self.phase(t.id) >= TaskPhase::Failed)
+        self.tasks.in_slot(current.slot).filter(is_former_successor).filter(|t| self.phase(t.id) >= TaskPhase::Failed)
     }
 
     /// Returns whether the slot must wait before another successor is created.
@@ -715,7 +717,7 @@ impl ServiceReconciler<'_> {
             .saturating_sub(1)
             .min(peer_model::limits::DEFAULT_TASK_HISTORY);
         let until = last + spec.task.restart.delay * (1 << doublings);
-        self.wake_at(until);
+        self.wake_at(current.slot, until);
         self.now.mono < until
     }
 }

@@ -4,7 +4,8 @@
 //! run. The tasks themselves are replaced in `rolling_update`.
 
 use super::ServiceReconciler;
-use super::slots::DesiredSlots;
+use super::slot_index::Mark;
+use super::slots::SlotTasks;
 use super::soft_state::SoftState;
 use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -14,7 +15,6 @@ use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
 use peer_model::task::{Slot, Task};
 use peer_model::time::{MonoTime, WallTime};
-use peer_scheduler::Scheduler;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl ServiceReconciler<'_> {
     ///
     /// A manual rollback always starts a rollout, even if no task has to change, so that the
     /// operator sees it complete.
-    pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec, slots: &DesiredSlots, scheduler: &Scheduler) {
+    pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec) {
         if self.rollout.is_some() {
             return;
         }
@@ -35,9 +35,9 @@ impl ServiceReconciler<'_> {
             self.rollout = Some(paused);
             return;
         }
-        let live = self.tasks.live().filter(|t| slots.desired.contains(&t.slot));
+        let live = self.tasks.live().filter(|t| self.is_desired(t.slot));
         let to_replace: Vec<&Task> = live
-            .filter(|t| self.is_outdated(t) || self.placement_changed(t, spec) && self.is_misplaced(t, spec, scheduler))
+            .filter(|t| self.is_outdated(t) || self.placement_changed(t, spec) && self.is_misplaced(t, spec))
             .collect();
         let total = to_replace.iter().map(|t| t.slot).collect::<BTreeSet<_>>().len();
         let manual = self.service.rolled_back;
@@ -81,9 +81,11 @@ impl ServiceReconciler<'_> {
 
     /// Returns whether the task's node fails the filters of `spec`. Global tasks are excluded
     /// because their slots are removed instead.
-    fn is_misplaced(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> bool {
+    fn is_misplaced(&self, task: &Task, spec: &ServiceSpec) -> bool {
         let Some(node) = task.node.and_then(|id| self.nodes.get(&id)) else { return false };
-        matches!(task.slot, Slot::Replica(_)) && node.is_ready() && scheduler.check_running_task(node.id, spec).is_err()
+        matches!(task.slot, Slot::Replica(_))
+            && node.is_ready()
+            && self.scheduler().check_running_task(node.id, spec).is_err()
     }
 
     /// Returns whether the new rollout continues one in progress with the same task spec, as after
@@ -131,26 +133,20 @@ impl ServiceReconciler<'_> {
     /// Counts each failed task of an active rollout once, and applies the failure action if the
     /// maximum failure ratio is exceeded.
     pub(super) fn count_failures(&mut self, soft_state: &SoftState) {
-        let Some(rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
+        let Some(rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()) else { return };
         let target = self.target_revision();
         let Some(spec) = self.specs.get(&target).cloned() else { return };
         let config = self.update_config(&spec);
         let is_counted = |t: &Task| !is_injected(Bug::CountsOnlyTargetFailures) || t.revision == target;
         // Include tasks of earlier revisions with the same task spec, as after scaling during an
         // update.
-        let rollout_tasks: Vec<Task> =
-            self.tasks.live().filter(|t| t.in_rollout && !self.is_outdated(t) && is_counted(t)).cloned().collect();
-        let mut failed = rollout.failed.clone();
-        let mut last_failed = None;
-        for task in rollout_tasks.iter().filter(|t| !rollout.failed.contains(&t.id)) {
-            if self.has_failed(task, &spec, &config, soft_state) {
-                failed.insert(task.id);
-                last_failed = Some(task.id);
-            }
-        }
-        let Some(failed_task) = last_failed else { return };
-        let ratio = failed.len() as f64 / f64::from(rollout.total.max(1));
-        let updated = Rollout { failed, ..rollout };
+        let rollout_tasks = self.tasks.live().filter(|t| t.in_rollout && !self.is_outdated(t) && is_counted(t));
+        let mut failed: Vec<Task> = rollout_tasks.filter(|t| !rollout.failed.contains(&t.id)).cloned().collect();
+        failed.retain(|task| self.has_failed(task, &spec, &config, soft_state));
+        let Some(failed_task) = failed.last().map(|task| task.id) else { return };
+        let Some(mut updated) = self.rollout.clone() else { return };
+        updated.failed.extend(failed.iter().map(|task| task.id));
+        let ratio = updated.failed.len() as f64 / f64::from(updated.total.max(1));
         let was_rollback = updated.state.is_rollback();
         let updated = if ratio > config.max_failure_ratio {
             self.apply_failure_action(updated, failed_task, config.failure_action)
@@ -195,9 +191,11 @@ impl ServiceReconciler<'_> {
     /// The record may only be delayed, but it can also be lost permanently. This happens when a
     /// node with stale state removes the service, and a concurrent update of a service with the
     /// same name wins. An operator must then intervene.
-    pub(super) fn pause_if_rollback_target_missing(&mut self, soft_state: &SoftState) {
-        let since = soft_state.rollback_target_missing_since(self.service.id);
-        if !self.is_overdue(since, ROLLBACK_TARGET_GRACE) {
+    pub(super) fn pause_if_rollback_target_missing(&mut self, soft_state: &mut SoftState) {
+        let is_missing =
+            !self.specs.contains_key(&self.target_revision()) && self.specs.contains_key(&self.service.current);
+        let since = soft_state.observe_rollback_target(self.service.id, is_missing, self.now.mono);
+        if !self.is_overdue(None, since, ROLLBACK_TARGET_GRACE) {
             return;
         }
         let Some(old) = &self.rollout else { return };
@@ -230,16 +228,16 @@ impl ServiceReconciler<'_> {
         if (soft_state.has_failed(status) || status.has_ended()) && !passed_monitor {
             return true;
         }
-        self.is_overdue(soft_state.starting_since(task.id), start_timeout(spec))
+        self.is_overdue(Some(task.slot), soft_state.starting_since(task.id), start_timeout(spec))
     }
 
     fn placement_timed_out(&mut self, task: &Task, soft_state: &SoftState) -> bool {
-        self.is_overdue(soft_state.unplaced_since(task.id), START_TIMEOUT)
+        self.is_overdue(Some(task.slot), soft_state.unplaced_since(task.id), START_TIMEOUT)
     }
 
-    fn is_overdue(&mut self, since: Option<MonoTime>, timeout: Duration) -> bool {
+    fn is_overdue(&mut self, slot: Option<Slot>, since: Option<MonoTime>, timeout: Duration) -> bool {
         let Some(since) = since else { return false };
-        self.wake_at(since + timeout);
+        self.wake_at(slot, since + timeout);
         self.now.mono.since(since) >= timeout
     }
 
@@ -249,73 +247,25 @@ impl ServiceReconciler<'_> {
     /// As in Swarm, the rollout does not wait for slots whose failure was tolerated. Those slots
     /// keep being retried. It also does not wait for tasks that have ended permanently or could not
     /// be placed in time.
-    pub(super) fn finish_rollout(
-        &mut self,
-        spec: &ServiceSpec,
-        slots: &DesiredSlots,
-        soft_state: &SoftState,
-        scheduler: &Scheduler,
-    ) {
-        let Some(mut rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
-        let config = self.update_config(spec);
-        let target = self.target_revision();
-        let by_slot = self.slot_tasks(slots, soft_state);
-        let failed_tasks = self.tasks.all().filter(|t| rollout.failed.contains(&t.id) && !self.is_outdated(t));
-        let failed_slots: BTreeSet<Slot> = failed_tasks.map(|t| t.slot).collect();
-        let (mut failed_count, mut not_running_count) = (0, 0);
-        for (slot, tasks) in &by_slot {
-            let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
-            // A node that is not ready cannot be updated now. Its task is updated when the node is
-            // ready again.
-            let node_not_ready =
-                matches!(current.slot, Slot::Node(node) if self.nodes.get(&node).is_some_and(|n| !n.is_ready()));
-            if node_not_ready {
-                continue;
-            }
-            let must_move = self.placement_changed(&current, spec) && self.is_misplaced(&current, spec, scheduler);
-            let is_updated =
-                tasks.successor.is_none() && !self.is_outdated(&current) && self.is_serving(&current) && !must_move;
-            let latest = tasks.successor.map_or_else(|| current.clone(), |id| self.tasks[id].clone());
-            // This task existed before the rollout and does not belong to it.
-            let predates_rollout = !latest.in_rollout && !self.is_outdated(&latest);
-            if !is_updated
-                && (failed_slots.contains(slot)
-                    || predates_rollout && self.has_failed(&latest, spec, &config, soft_state))
-            {
-                failed_count += 1;
-                continue;
-            }
-            // The task has passed the monitor period. Later failures do not affect this rollout.
-            let passed_monitor =
-                !self.is_outdated(&latest) && soft_state.has_run_for(latest.id, config.monitor, self.now.mono);
-            if !is_updated && !must_move && passed_monitor {
-                continue;
-            }
-            if !is_updated {
-                let has_ended = self.tasks.status(latest.id).is_some_and(|s| s.will_not_restart);
-                if !self.is_outdated(&latest) && (has_ended || self.placement_timed_out(&latest, soft_state)) {
-                    not_running_count += 1;
-                    continue;
-                }
-                // If the task's node has just gone down and the task is not replaced, it passes the
-                // monitor period at this time.
-                if let Some(since) = soft_state.running_since(latest.id) {
-                    self.wake_at(since + config.monitor);
-                }
-                return;
-            }
-            let is_monitored = current.in_rollout && current.revision == target && !failed_slots.contains(slot);
-            if let Some(since) = soft_state.running_since(current.id).filter(|_| is_monitored)
-                && self.now.mono.since(since) < config.monitor
-            {
-                self.wake_at(since + config.monitor);
-                return;
+    pub(super) fn finish_rollout(&mut self, spec: &ServiceSpec, soft_state: &SoftState) {
+        if !self.rollout.as_ref().is_some_and(|r| r.state.is_active()) {
+            return;
+        }
+        for (slot, tasks) in self.slot_tasks(soft_state) {
+            let progress = self.rollout_progress(spec, &tasks, soft_state);
+            for mark in [Mark::RolloutPending, Mark::RolloutFailed, Mark::RolloutNotRunning] {
+                self.index.set(mark, slot, progress == Some(mark));
             }
         }
+        let Some(rollout) = self.rollout.as_mut().filter(|_| self.index.count(Mark::RolloutPending) == 0) else {
+            return;
+        };
+        let (failed_count, not_running_count) =
+            (self.index.count(Mark::RolloutFailed), self.index.count(Mark::RolloutNotRunning));
         let rolling_back = rollout.state.is_rollback();
         rollout.state = if rolling_back { RolloutState::RollbackCompleted } else { RolloutState::Completed };
         rollout.message = if rolling_back { "rollback completed" } else { "update completed" }.to_owned();
-        let tasks = |count: i32| if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
+        let tasks = |count: usize| if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
         if failed_count > 0 {
             rollout.message += &format!("; {} failed", tasks(failed_count));
         }
@@ -323,7 +273,48 @@ impl ServiceReconciler<'_> {
             rollout.message += &format!("; {} not running", tasks(not_running_count));
         }
         rollout.completed = Some(self.now.wall);
-        self.rollout = Some(rollout);
+    }
+
+    /// Returns the slot's mark in an active rollout, or `None` if the slot is done.
+    fn rollout_progress(&mut self, spec: &ServiceSpec, tasks: &SlotTasks, soft_state: &SoftState) -> Option<Mark> {
+        let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return Some(Mark::RolloutPending) };
+        // A node that is not ready cannot be updated now. Its task is updated when the node is ready
+        // again.
+        if matches!(current.slot, Slot::Node(node) if self.nodes.get(&node).is_some_and(|n| !n.is_ready())) {
+            return None;
+        }
+        let (config, failed) = (self.update_config(spec), &self.rollout.as_ref()?.failed);
+        let slot_has_failed = self.tasks.in_slot(current.slot).any(|t| failed.contains(&t.id) && !self.is_outdated(t));
+        let must_move = self.placement_changed(&current, spec) && self.is_misplaced(&current, spec);
+        if tasks.successor.is_none() && !self.is_outdated(&current) && self.is_serving(&current) && !must_move {
+            let is_monitored = current.in_rollout && current.revision == self.target_revision() && !slot_has_failed;
+            let since = soft_state.running_since(current.id).filter(|_| is_monitored)?;
+            return (!self.is_overdue(Some(current.slot), Some(since), config.monitor)).then_some(Mark::RolloutPending);
+        }
+        let latest = tasks.successor.map_or(current, |id| self.tasks[id].clone());
+        let is_up_to_date = !self.is_outdated(&latest);
+        // This task existed before the rollout and does not belong to it.
+        let predates_rollout = !latest.in_rollout && is_up_to_date;
+        if slot_has_failed || predates_rollout && self.has_failed(&latest, spec, &config, soft_state) {
+            return Some(Mark::RolloutFailed);
+        }
+        if !is_up_to_date {
+            return Some(Mark::RolloutPending);
+        }
+        // The task has passed the monitor period. Later failures do not affect this rollout.
+        if !must_move && soft_state.has_run_for(latest.id, config.monitor, self.now.mono) {
+            return None;
+        }
+        let has_ended = self.tasks.status(latest.id).is_some_and(|s| s.will_not_restart);
+        if has_ended || self.placement_timed_out(&latest, soft_state) {
+            return Some(Mark::RolloutNotRunning);
+        }
+        // If the task's node has just gone down and the task is not replaced, it passes the monitor
+        // period at this time.
+        if let Some(since) = soft_state.running_since(latest.id) {
+            self.wake_at(latest.slot, since + config.monitor);
+        }
+        Some(Mark::RolloutPending)
     }
 }
 

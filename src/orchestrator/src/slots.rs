@@ -1,18 +1,16 @@
 //! Slots: the set that a service should have, and the role of each task within a slot.
 
-use super::ServiceReconciler;
+use super::slot_index::Mark;
 use super::soft_state::SoftState;
+use super::{NeedsAllSlots, ServiceReconciler};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::{Availability, EngineState, Liveness};
+use peer_model::record::RevisionId;
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task};
-use peer_scheduler::{NodeInfo, Scheduler};
+use peer_scheduler::NodeInfo;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The slots that a service should have. Live tasks in any other slot are stopped.
-pub(super) struct DesiredSlots {
-    pub(super) desired: BTreeSet<Slot>,
-}
 
 /// The live tasks of one slot.
 #[derive(Debug, Default, Clone)]
@@ -26,23 +24,35 @@ pub(super) struct SlotTasks {
 }
 
 impl ServiceReconciler<'_> {
-    pub(super) fn desired_slots(&self, spec: &ServiceSpec, scheduler: &Scheduler) -> DesiredSlots {
-        DesiredSlots {
-            desired: match spec.mode {
-                Mode::Replicated(replicas) => self.replica_slots(replicas),
-                Mode::Global | Mode::GlobalJob => self.node_slots(spec, scheduler),
-                // The `job` module computes the slots of a replicated job.
-                Mode::ReplicatedJob { .. } => BTreeSet::new(),
-            },
+    /// Determines the slots that a long-running service should have, and loads them.
+    ///
+    /// After a reconciliation, exactly the desired slots have a live task. They stay desired until
+    /// the service or a node changes, or until something else adds or stops a task.
+    pub(super) fn update_desired_slots(&mut self, spec: &ServiceSpec) -> Result<(), NeedsAllSlots> {
+        if !self.is_complete {
+            let is_unchanged = |slot| self.is_desired(slot) == self.tasks.live_in_slot(slot).next().is_some();
+            return self.tasks.slots().into_iter().all(is_unchanged).then_some(()).ok_or(NeedsAllSlots);
         }
+        let desired = match spec.mode {
+            Mode::Replicated(replicas) => self.replica_slots(replicas),
+            Mode::Global | Mode::GlobalJob => self.node_slots(spec),
+            Mode::ReplicatedJob { .. } => BTreeSet::new(),
+        };
+        desired.iter().for_each(|slot| self.tasks.load(*slot));
+        self.index.replace(Mark::Desired, desired);
+        Ok(())
+    }
+
+    pub(super) fn is_desired(&self, slot: Slot) -> bool {
+        self.index.slots(Mark::Desired).contains(&slot)
     }
 
     /// Stops the tasks of slots that are no longer desired.
-    pub(super) fn stop_undesired_slots(&mut self, spec: &ServiceSpec, slots: &DesiredSlots) {
+    pub(super) fn stop_undesired_slots(&mut self, spec: &ServiceSpec) {
         let surplus: Vec<TaskId> = self
             .tasks
             .all()
-            .filter(|t| t.desired < DesiredState::Remove && !slots.desired.contains(&t.slot))
+            .filter(|t| t.desired < DesiredState::Remove && !self.is_desired(t.slot))
             .map(|t| t.id)
             .collect();
         for id in surplus {
@@ -79,7 +89,6 @@ impl ServiceReconciler<'_> {
     }
 
     fn scale_down(&self, desired: &mut BTreeSet<Slot>, replicas: u32) {
-        let mut tasks_per_node: BTreeMap<NodeId, u32> = BTreeMap::new();
         let mut slots: BTreeMap<Slot, (bool, Option<NodeId>)> = BTreeMap::new();
         for task in self.tasks.live().filter(|t| matches!(t.slot, Slot::Replica(_))) {
             let is_serving = self.is_serving(task);
@@ -88,73 +97,70 @@ impl ServiceReconciler<'_> {
                 *entry = (true, task.node);
             }
         }
-        for node in slots.values().filter_map(|(_, node)| *node) {
-            *tasks_per_node.entry(node).or_default() += 1;
-        }
         let with_data: BTreeSet<Slot> = self.tasks.live().filter(|t| self.is_with_data(t)).map(|t| t.slot).collect();
         // If each slot has its own volume, the lowest numbers stay, as in a Kubernetes StatefulSet.
         let claimed: BTreeSet<Vec<String>> =
             self.tasks.live().map(|t| self.claims(t).into_iter().map(|claim| claim.name).collect()).collect();
         let has_own_volumes = claimed.len() > 1;
-        while desired.len() > replicas as usize {
-            // Remove slots without the bound data first, then those that are not serving, then those
-            // on the node with the most tasks of this service, then the highest number.
-            let worst = desired.iter().max_by_key(|slot| {
-                let (is_serving, node) = slots[slot];
-                let crowding = node.and_then(|n| tasks_per_node.get(&n)).copied().unwrap_or(u32::MAX);
-                ((!has_own_volumes).then_some((!with_data.contains(slot), !is_serving, crowding)), **slot)
-            });
-            let Some(worst) = worst.copied() else { break };
-            desired.remove(&worst);
-            if let Some(count) = slots[&worst].1.and_then(|n| tasks_per_node.get_mut(&n)) {
-                *count -= 1;
+        // Remove slots without the bound data first, then those that are not serving, then those on
+        // the node with the most tasks of this service, then the highest number.
+        let mut by_node: BTreeMap<Option<NodeId>, Vec<_>> = BTreeMap::new();
+        for (slot, (is_serving, node)) in slots {
+            by_node.entry(node).or_default().push((!with_data.contains(&slot), !is_serving, slot));
+        }
+        let mut ranked = Vec::with_capacity(desired.len());
+        for (node, mut slots) in by_node {
+            slots.sort_unstable();
+            // A node loses its slots from the end, so a slot's position is the number of tasks that
+            // the node still has when that slot is removed.
+            for (position, (lacks_data, is_idle, slot)) in slots.into_iter().enumerate() {
+                let crowding = node.map_or(usize::MAX, |_| position);
+                ranked.push(Reverse(((!has_own_volumes).then_some((lacks_data, is_idle, crowding)), slot)));
             }
+        }
+        ranked.sort_unstable();
+        for Reverse((_, slot)) in ranked.into_iter().take(desired.len() - replicas as usize) {
+            desired.remove(&slot);
         }
     }
 
     /// Returns a global service's slots: every ready, eligible node, and every node that is not
     /// ready but may keep its existing task.
-    fn node_slots(&self, spec: &ServiceSpec, scheduler: &Scheduler) -> BTreeSet<Slot> {
+    pub(super) fn node_slots(&self, spec: &ServiceSpec) -> BTreeSet<Slot> {
         // A node that accepts no new tasks (paused, engine unreachable) has a slot only if it
         // already has a task.
         let ready = |id: &NodeId| self.nodes.get(id).is_some_and(NodeInfo::is_ready);
         let mut desired: BTreeSet<Slot> =
-            scheduler.eligible_nodes(spec).into_iter().filter(ready).map(Slot::Node).collect();
+            self.scheduler().eligible_nodes(spec).into_iter().filter(ready).map(Slot::Node).collect();
         for task in self.tasks.live() {
             let Slot::Node(node) = task.slot else { continue };
             let Some(info) = self.nodes.get(&node) else { continue };
             let drained = info.spec.availability == Availability::Drain || info.spec.removed;
             let absent = info.liveness != Liveness::Alive || !matches!(info.description.engine, EngineState::Ready);
-            if !drained && (absent || scheduler.check_running_task(node, spec).is_ok()) {
+            if !drained && (absent || self.scheduler().check_running_task(node, spec).is_ok()) {
                 desired.insert(task.slot);
             }
         }
         desired
     }
 
-    /// Returns each desired slot with its live tasks, grouped by role.
-    pub(super) fn slot_tasks(&self, slots: &DesiredSlots, soft_state: &SoftState) -> Vec<(Slot, SlotTasks)> {
-        let mut live = Vec::with_capacity(2 * slots.desired.len());
-        live.extend(self.tasks.live());
-        live.sort_unstable_by_key(|task| task.slot);
-        let mut filled = live.chunk_by(|first, next| first.slot == next.slot).peekable();
-        let with_tasks = |slot: &Slot| {
-            while filled.next_if(|tasks| tasks[0].slot < *slot).is_some() {}
-            let tasks = filled.next_if(|tasks| tasks[0].slot == *slot).unwrap_or_default();
-            (*slot, self.assign_roles(tasks, soft_state))
-        };
-        slots.desired.iter().map(with_tasks).collect()
+    /// Returns each loaded slot that is desired, with its live tasks grouped by role.
+    pub(super) fn slot_tasks(&self, soft_state: &SoftState) -> Vec<(Slot, SlotTasks)> {
+        let desired = self.tasks.slots().into_iter().filter(|slot| self.is_desired(*slot));
+        desired.map(|slot| (slot, self.assign_roles(slot, soft_state))).collect()
     }
 
-    fn assign_roles(&self, tasks: &[&Task], soft_state: &SoftState) -> SlotTasks {
-        if let [only] = tasks {
+    /// Groups the live tasks of a loaded slot by role.
+    pub(super) fn assign_roles(&self, slot: Slot, soft_state: &SoftState) -> SlotTasks {
+        let tasks: Vec<&Task> = self.tasks.live_in_slot(slot).collect();
+        if let [only] = tasks[..] {
             return SlotTasks { current: Some(only.id), ..SlotTasks::default() };
         }
         // Order of preference: serving, on a reachable node, desired to run, up to date, created by a
         // leader, oldest.
         let is_up_to_date = |t: &Task| !self.is_outdated(t);
         let lost = |t: &Task| t.node.is_some_and(|n| self.is_lost(n, soft_state));
-        let mut ranked: Vec<&Task> = tasks.to_vec();
+        let mut ranked: Vec<&Task> = tasks.clone();
         ranked.sort_by_key(|t| {
             let age = (t.is_provisional, t.created, t.id);
             (!self.is_serving(t), lost(t), t.desired != DesiredState::Running, !is_up_to_date(t), age)
@@ -178,13 +184,16 @@ impl ServiceReconciler<'_> {
     /// Returns whether the task's spec differs from the target revision in a way that requires
     /// replacement.
     pub(super) fn is_outdated(&self, task: &Task) -> bool {
-        let target = self.target_revision();
-        if task.revision == target {
-            return false;
-        }
-        match (self.specs.get(&target), self.specs.get(&task.revision)) {
+        self.needs_replacement(task, self.target_revision())
+    }
+
+    /// Returns whether the task must be replaced in order to run `target`.
+    pub(super) fn needs_replacement(&self, task: &Task, target: RevisionId) -> bool {
+        let compare = || match (self.specs.get(&target), self.specs.get(&task.revision)) {
             (Some(target_spec), Some(task_spec)) => target_spec.needs_replacement(task_spec),
             _ => true,
-        }
+        };
+        task.revision != target
+            && *self.needs_replacement.borrow_mut().entry((target, task.revision)).or_insert_with(compare)
     }
 }

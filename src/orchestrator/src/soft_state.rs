@@ -4,13 +4,14 @@
 //! case it repeats a wait that the previous leader had begun.
 
 use super::fencing::PermitTable;
-use super::{ENGINE_GRACE, ReconcileInput};
+use super::{ENGINE_GRACE, ReconcileInput, Records, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{EngineState, Liveness};
 use peer_model::rebalance::Moves;
-use peer_model::task::{DesiredState, Task, TaskPhase, TaskStatus};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::MonoTime;
+use peer_scheduler::NodeInfo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -25,8 +26,6 @@ const MASS_FAILURE_DELAY: Duration = Duration::from_millis(750);
 /// that is higher.
 const RESCHEDULES_PER_SECOND: usize = 5;
 const RESCHEDULE_PERIOD: Duration = Duration::from_secs(1);
-/// An idle service is reconciled again after this interval, in case a change went unnoticed.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of checks for automatic rebalancing per rebalancing delay.
 const REBALANCE_CHECKS: u32 = 6;
 /// A node is flapping if it needs a service's tasks again within this many rebalancing delays.
@@ -34,13 +33,12 @@ const FLAPPING_DELAYS: u32 = 20;
 /// The longest pause between two automatic rebalancings of a service.
 const MAX_REBALANCE_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// The leader's unreplicated state, kept between calls to [`reconcile`](crate::reconcile).
+/// What the leader has observed during its term.
 #[derive(Debug, Default, Clone)]
-pub struct SoftState {
+pub(super) struct SoftState {
     tasks: BTreeMap<TaskId, TaskTimers>,
-    /// Each task's attempt number when this leader first reconciled. Earlier leaders have already
-    /// evaluated the failures before that.
-    initial_attempts: Option<BTreeMap<TaskId, u32>>,
+    /// True once all tasks have been observed.
+    has_observed_tasks: bool,
     /// Services whose rollback target is unavailable on this node, and when that was first
     /// observed.
     rollback_target_missing: BTreeMap<ServiceId, MonoTime>,
@@ -56,7 +54,6 @@ pub struct SoftState {
     reschedule_period_start: Option<MonoTime>,
     reschedule_tokens: usize,
     reschedule_suspended_until: Option<MonoTime>,
-    idle: BTreeMap<ServiceId, IdleService>,
     /// Run permits of at-most-once tasks.
     pub permits: PermitTable,
 }
@@ -64,6 +61,11 @@ pub struct SoftState {
 /// The time at which a task entered each of its current states. `None` if it is not in that state.
 #[derive(Debug, Default, Clone)]
 struct TaskTimers {
+    /// The task's service and slot, which are needed after its record is deleted.
+    slot: Option<(ServiceId, Slot)>,
+    /// The task's attempt number when this leader first reconciled. Earlier leaders have already
+    /// evaluated the failures before that.
+    initial_attempt: u32,
     running: Option<MonoTime>,
     /// The longest uninterrupted time that the task ran before its latest failure or stop.
     longest_run: Option<Duration>,
@@ -99,15 +101,6 @@ struct AutomaticRebalance {
     pause: Duration,
 }
 
-/// Marks a service whose last reconciliation produced no changes. It is skipped until it is marked
-/// dirty.
-#[derive(Debug, Clone, Copy)]
-struct IdleService {
-    since: MonoTime,
-    /// The service's next timer, at which it must be reconciled even if nothing else has changed.
-    wake_at: Option<MonoTime>,
-}
-
 /// Makes `current` the key set of `map`. Existing keys keep their timestamp, and new keys get
 /// `now`.
 fn sync_timestamps<K: Ord + Copy>(map: &mut BTreeMap<K, MonoTime>, current: &BTreeSet<K>, now: MonoTime) {
@@ -124,55 +117,49 @@ impl SoftState {
         Self { permits: PermitTable::new(now), down, ..Self::default() }
     }
 
-    /// Marks a service as changed, so that the next call to [`reconcile`](crate::reconcile)
-    /// processes it.
-    pub fn mark_dirty(&mut self, service: ServiceId) {
-        self.idle.remove(&service);
+    /// Updates the timers of all tasks, and drops those of deleted tasks.
+    pub(super) fn observe_all_tasks(&mut self, records: &dyn Records, now: MonoTime) {
+        self.tasks.retain(|id, _| records.task(*id).is_some());
+        records.tasks(TaskFilter::All).for_each(|task| self.observe_task(task, records.status(task), now));
+        self.has_observed_tasks = true;
     }
 
-    /// Marks all services as changed, for example after a node has changed.
-    pub fn mark_all_dirty(&mut self) {
-        self.idle.clear();
-    }
-
-    /// Returns `Some` if the service is idle and can be skipped. The inner value is its next timer,
-    /// if any.
-    pub(super) fn idle_until(&self, service: ServiceId, now: MonoTime) -> Option<Option<MonoTime>> {
-        let idle = self.idle.get(&service)?;
-        let expired = now.since(idle.since) >= RESYNC_INTERVAL || idle.wake_at.is_some_and(|at| at <= now);
-        (!expired).then_some(idle.wake_at)
-    }
-
-    pub(super) fn mark_idle(&mut self, service: ServiceId, wake_at: Option<MonoTime>, now: MonoTime) {
-        self.idle.insert(service, IdleService { since: now, wake_at });
-    }
-
-    /// Updates the timers of tasks, nodes and rollbacks from the current state.
-    pub(super) fn observe(&mut self, input: &ReconcileInput, now: MonoTime) {
-        let tasks = || input.services.values().flat_map(|s| &s.tasks);
-        self.initial_attempts.get_or_insert_with(|| tasks().filter_map(|(t, s)| Some((t.id, (*s)?.attempt))).collect());
-        for (service, state) in &input.services {
-            if self.idle_until(*service, now).is_some() {
-                continue;
-            }
-            for (task, status) in &state.tasks {
-                let phase = status.map_or(TaskPhase::Pending, |s| s.phase);
-                self.tasks.entry(task.id).or_default().observe(task, phase, now);
-            }
+    /// Updates the timers of one task.
+    pub(super) fn observe_task(&mut self, task: &Task, status: Option<&TaskStatus>, now: MonoTime) {
+        let timers = self.tasks.entry(task.id).or_default();
+        timers.slot = Some((task.service, task.slot));
+        if !self.has_observed_tasks {
+            timers.initial_attempt = status.map_or(0, |status| status.attempt);
         }
-        if self.tasks.len() > tasks().count() {
-            let existing: BTreeSet<TaskId> = tasks().map(|(task, _)| task.id).collect();
-            self.tasks.retain(|task, _| existing.contains(task));
+        timers.observe(task, status.map_or(TaskPhase::Pending, |status| status.phase), now);
+    }
+
+    /// Drops the timers of a deleted task, and returns its service and slot.
+    pub(super) fn forget_task(&mut self, task: TaskId) -> Option<(ServiceId, Slot)> {
+        self.tasks.remove(&task)?.slot
+    }
+
+    /// Records whether the service's rollback target is missing, and returns since when it is.
+    pub(super) fn observe_rollback_target(
+        &mut self,
+        service: ServiceId,
+        is_missing: bool,
+        now: MonoTime,
+    ) -> Option<MonoTime> {
+        if !is_missing {
+            self.rollback_target_missing.remove(&service);
         }
-        let rollback_target_missing =
-            input.services.iter().filter(|(_, state)| state.is_rollback_target_missing()).map(|(id, _)| *id);
-        sync_timestamps(&mut self.rollback_target_missing, &rollback_target_missing.collect(), now);
-        let down = input.nodes.values().filter(|n| n.liveness == Liveness::Down && !n.spec.removed).map(|n| n.id);
+        is_missing.then(|| *self.rollback_target_missing.entry(service).or_insert(now))
+    }
+
+    /// Updates the timers of all nodes.
+    pub(super) fn observe_nodes(&mut self, nodes: &BTreeMap<NodeId, NodeInfo>, now: MonoTime) {
+        let down = nodes.values().filter(|n| n.liveness == Liveness::Down && !n.spec.removed).map(|n| n.id);
         sync_timestamps(&mut self.down, &down.collect(), now);
         let engine_down =
-            input.nodes.values().filter(|n| matches!(n.description.engine, EngineState::Unreachable(_))).map(|n| n.id);
+            nodes.values().filter(|n| matches!(n.description.engine, EngineState::Unreachable(_))).map(|n| n.id);
         sync_timestamps(&mut self.engine_down, &engine_down.collect(), now);
-        let available = input.nodes.values().filter(|n| n.is_available()).map(|n| n.id);
+        let available = nodes.values().filter(|n| n.is_available()).map(|n| n.id);
         sync_timestamps(&mut self.available, &available.collect(), now);
     }
 
@@ -189,9 +176,8 @@ impl SoftState {
 
     /// Returns whether the task is failed now or has restarted since this leader took over.
     pub(super) fn has_failed(&self, status: &TaskStatus) -> bool {
-        let initial_attempt =
-            self.initial_attempts.as_ref().and_then(|initial_attempts| initial_attempts.get(&status.task));
-        status.phase >= TaskPhase::Failed || status.attempt > initial_attempt.copied().unwrap_or_default()
+        let initial_attempt = self.tasks.get(&status.task).map_or(0, |timers| timers.initial_attempt);
+        status.phase >= TaskPhase::Failed || status.attempt > initial_attempt
     }
 
     pub(super) fn running_since(&self, task: TaskId) -> Option<MonoTime> {
@@ -214,10 +200,6 @@ impl SoftState {
         self.tasks.get(&task)?.unplaced
     }
 
-    pub(super) fn rollback_target_missing_since(&self, service: ServiceId) -> Option<MonoTime> {
-        self.rollback_target_missing.get(&service).copied()
-    }
-
     pub(super) fn down_for(&self, node: NodeId, now: MonoTime) -> Option<Duration> {
         self.down.get(&node).map(|since| now.since(*since))
     }
@@ -230,8 +212,7 @@ impl SoftState {
         self.engine_down.get(&node).copied()
     }
 
-    /// Returns when [`reconcile`](crate::reconcile) must run to check for automatic rebalancing.
-    pub fn next_rebalance_check(&self) -> MonoTime {
+    pub(super) fn next_rebalance_check(&self) -> MonoTime {
         self.next_rebalance_check
     }
 
@@ -240,7 +221,7 @@ impl SoftState {
         let is_due = self.next_rebalance_check <= now;
         if is_due {
             self.next_rebalance_check = now + input.rebalance_delay / REBALANCE_CHECKS;
-            self.rebalanced.retain(|service, _| input.services.contains_key(service));
+            self.rebalanced.retain(|service, _| input.records.service(*service).is_some());
         }
         is_due
     }
@@ -274,33 +255,27 @@ impl SoftState {
         self.engine_down.values().map(|since| *since + ENGINE_GRACE).filter(|at| *at > now).min()
     }
 
-    /// Refills the rate limit for rescheduling tasks from lost nodes, and suspends rescheduling
-    /// after a mass failure.
-    pub(super) fn refill_reschedule_tokens(&mut self, input: &ReconcileInput, now: MonoTime) {
+    /// Suspends rescheduling after a mass failure. Returns true if the suspension has changed.
+    pub(super) fn update_reschedule_suspension(&mut self, nodes: &BTreeMap<NodeId, NodeInfo>, now: MonoTime) -> bool {
         let recent: Vec<MonoTime> =
             self.down.values().copied().filter(|since| now.since(*since) < MASS_FAILURE_WINDOW).collect();
         // A single failed node is never a mass failure, even in a small cluster.
         let is_mass_failure =
-            recent.len() >= 2 && recent.len() * 3 > input.nodes.values().filter(|n| !n.spec.removed).count();
+            recent.len() >= 2 && recent.len() * 3 > nodes.values().filter(|n| !n.spec.removed).count();
         let suspended_until =
             recent.into_iter().max().filter(|_| is_mass_failure).map(|last| last + MASS_FAILURE_DELAY);
-        if std::mem::replace(&mut self.reschedule_suspended_until, suspended_until) != suspended_until {
-            // The suspension can end earlier than the services' timers, because old failures leave
-            // the window.
-            self.mark_all_dirty();
-        }
-        if self.reschedule_period_start.is_none_or(|since| now.since(since) >= RESCHEDULE_PERIOD) {
-            let tasks: usize =
-                input.services.values().map(|s| s.tasks.iter().filter(|(t, _)| t.desired.is_live()).count()).sum();
-            self.reschedule_period_start = Some(now);
-            self.reschedule_tokens = RESCHEDULES_PER_SECOND.max(tasks / 10);
-        }
+        std::mem::replace(&mut self.reschedule_suspended_until, suspended_until) != suspended_until
     }
 
     /// Takes one token from the rescheduling rate limit, or returns the time at which to retry.
-    pub(super) fn take_reschedule_token(&mut self, now: MonoTime) -> Result<(), MonoTime> {
+    pub(super) fn take_reschedule_token(&mut self, records: &dyn Records, now: MonoTime) -> Result<(), MonoTime> {
         if let Some(until) = self.reschedule_suspended_until.filter(|until| *until > now) {
             return Err(until);
+        }
+        if self.reschedule_period_start.is_none_or(|since| now.since(since) >= RESCHEDULE_PERIOD) {
+            let tasks = records.tasks(TaskFilter::All).filter(|task| task.desired.is_live()).count();
+            self.reschedule_period_start = Some(now);
+            self.reschedule_tokens = RESCHEDULES_PER_SECOND.max(tasks / 10);
         }
         if self.reschedule_tokens == 0 {
             return Err(self.reschedule_period_start.map_or(now, |since| since + RESCHEDULE_PERIOD));

@@ -1,26 +1,25 @@
-//! Copy-on-write view of a service's tasks during one reconciliation.
+//! Copy-on-write view of some of a service's slots during one reconciliation.
 //!
 //! Most reconciliations change at most one task, so a task is copied only when it is modified.
 
-use super::Change;
-use peer_model::ids::TaskId;
-use peer_model::task::{Task, TaskStatus};
-use std::cell::OnceCell;
+use super::{Change, Records, TaskFilter};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::task::{Slot, Task, TaskStatus};
+use std::collections::BTreeMap;
 use std::ops::Index;
 
-/// The stored tasks of one service, overlaid with the changes made so far.
+/// The stored tasks of the loaded slots, overlaid with the changes made so far.
 pub(super) struct TaskOverlay<'a> {
-    /// Sorted by task id.
-    entries: Vec<Entry<'a>>,
+    records: &'a dyn Records,
+    service: ServiceId,
+    entries: BTreeMap<TaskId, Entry<'a>>,
+    /// The tasks of each loaded slot.
+    slots: BTreeMap<Slot, Vec<TaskId>>,
     /// Stored tasks whose records must be deleted.
     removed: Vec<TaskId>,
-    /// Cached statuses of tasks with failures. Every placement reads them, and reconciliation never
-    /// changes them.
-    failed: OnceCell<Vec<&'a TaskStatus>>,
 }
 
 struct Entry<'a> {
-    id: TaskId,
     status: Option<&'a TaskStatus>,
     version: TaskVersion<'a>,
 }
@@ -47,76 +46,109 @@ impl<'a> Entry<'a> {
 }
 
 impl<'a> TaskOverlay<'a> {
-    /// Creates an overlay with no changes.
-    pub fn new(stored: &[(&'a Task, Option<&'a TaskStatus>)]) -> Self {
-        let entries =
-            stored.iter().map(|&(task, status)| Entry { id: task.id, status, version: TaskVersion::Stored(task) });
-        let mut entries: Vec<Entry> = entries.collect();
-        entries.sort_unstable_by_key(|entry| entry.id);
-        Self { entries, removed: Vec::new(), failed: OnceCell::new() }
+    /// Creates an overlay with no slots.
+    pub fn new(records: &'a dyn Records, service: ServiceId) -> Self {
+        Self { records, service, entries: BTreeMap::new(), slots: BTreeMap::new(), removed: Vec::new() }
     }
 
-    /// Returns all tasks, sorted by id.
+    /// Adds a slot, which may be empty. Does nothing if the slot is already loaded.
+    pub fn load(&mut self, slot: Slot) {
+        if !self.slots.contains_key(&slot) {
+            self.slots.insert(slot, Vec::new());
+            self.load_tasks(TaskFilter::Slot(self.service, slot));
+        }
+    }
+
+    /// Adds all slots that have a task to an overlay with no slots.
+    pub fn load_all(&mut self) {
+        self.load_tasks(TaskFilter::Service(self.service));
+    }
+
+    fn load_tasks(&mut self, filter: TaskFilter) {
+        for task in self.records.tasks(filter) {
+            self.slots.entry(task.slot).or_default().push(task.id);
+            self.entries
+                .insert(task.id, Entry { status: self.records.status(task), version: TaskVersion::Stored(task) });
+        }
+    }
+
+    /// Returns the number of tasks in the loaded slots.
+    pub fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns the loaded slots in order.
+    pub fn slots(&self) -> Vec<Slot> {
+        self.slots.keys().copied().collect()
+    }
+
+    /// Returns the tasks of the loaded slots, sorted by id.
     pub fn all(&self) -> impl Iterator<Item = &Task> {
-        self.entries.iter().map(Entry::task)
+        self.entries.values().map(Entry::task)
     }
 
-    /// Returns the tasks whose desired state is `Ready` or `Running`.
+    /// Returns the tasks of the loaded slots whose desired state is `Ready` or `Running`.
     pub fn live(&self) -> impl Iterator<Item = &Task> {
         self.all().filter(|task| task.desired.is_live())
     }
 
-    /// Returns the task with this id, including pending changes.
+    /// Returns the tasks of a loaded slot.
+    pub fn in_slot(&self, slot: Slot) -> impl Iterator<Item = &Task> {
+        self.slots.get(&slot).into_iter().flatten().map(|id| &self[*id])
+    }
+
+    /// Returns the tasks of a loaded slot whose desired state is `Ready` or `Running`.
+    pub fn live_in_slot(&self, slot: Slot) -> impl Iterator<Item = &Task> {
+        self.in_slot(slot).filter(|task| task.desired.is_live())
+    }
+
+    /// Returns the service's tasks that were on `node` before this reconciliation, in any slot.
+    pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+        let stored = self.records.tasks(TaskFilter::Node(node)).filter(|task| task.service == self.service);
+        stored.map(|task| self.get(task.id).unwrap_or(task))
+    }
+
+    /// Returns a task of a loaded slot, including pending changes.
     pub fn get(&self, id: TaskId) -> Option<&Task> {
-        Some(self.entries[self.find(id).ok()?].task())
+        self.entries.get(&id).map(Entry::task)
     }
 
-    /// Returns the latest status that the task's node has reported.
+    /// Returns the latest status that the task's node has reported. The slot need not be loaded.
     pub fn status(&self, id: TaskId) -> Option<&'a TaskStatus> {
-        self.entries[self.find(id).ok()?].status
-    }
-
-    /// Returns the tasks that have at least one failed attempt, excluding failures caused by an
-    /// outage (see [`TaskStatus::crash_count`]).
-    pub fn failed(&self) -> impl Iterator<Item = (&Task, &TaskStatus)> {
-        let statuses = self.entries.iter().filter_map(|entry| entry.status);
-        let failed = self.failed.get_or_init(|| statuses.filter(|status| status.crash_count() > 0).collect());
-        failed.iter().filter_map(|status| Some((self.get(status.task)?, *status)))
+        match self.entries.get(&id) {
+            Some(entry) => entry.status,
+            None => self.records.status(self.records.task(id)?),
+        }
     }
 
     /// Inserts a new task or replaces an existing one.
     pub fn put(&mut self, task: Task) {
-        let id = task.id;
+        let (id, slot) = (task.id, task.slot);
+        self.load(slot);
         let modified = |stored| TaskVersion::Modified { task: Box::new(task), stored };
-        match self.find(id) {
-            Ok(index) => self.entries[index].version = modified(self.entries[index].stored()),
-            Err(index) => self.entries.insert(index, Entry { id, status: None, version: modified(None) }),
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.version = modified(entry.stored());
+        } else {
+            self.entries.insert(id, Entry { status: None, version: modified(None) });
+            self.slots.entry(slot).or_default().push(id);
         }
     }
 
-    /// Removes tasks in one pass, because there can be tens of thousands.
-    pub fn remove(&mut self, mut ids: Vec<TaskId>) {
-        for id in &ids {
-            // A task that was created in this reconciliation has no record to delete.
-            if self.find(*id).is_ok_and(|index| self.entries[index].stored().is_some()) {
-                self.removed.push(*id);
-            }
-        }
-        ids.sort_unstable();
-        self.entries.retain(|entry| ids.binary_search(&entry.id).is_err());
+    /// Removes a task.
+    pub fn remove(&mut self, id: TaskId) {
+        let Some(entry) = self.entries.remove(&id) else { return };
+        self.slots.entry(entry.task().slot).or_default().retain(|other| *other != id);
+        // A task that was created in this reconciliation has no record to delete.
+        self.removed.extend(entry.stored().map(|task| task.id));
     }
 
     /// Returns the differences from the stored records.
     pub fn into_changes(self) -> impl Iterator<Item = Change> {
-        let changed = self.entries.into_iter().filter_map(|entry| match entry.version {
+        let changed = self.entries.into_values().filter_map(|entry| match entry.version {
             TaskVersion::Modified { task, stored } if stored != Some(&task) => Some(Change::PutTask(*task)),
             _ => None,
         });
         self.removed.into_iter().map(Change::RemoveTask).chain(changed)
-    }
-
-    fn find(&self, id: TaskId) -> Result<usize, usize> {
-        self.entries.binary_search_by_key(&id, |entry| entry.id)
     }
 }
 

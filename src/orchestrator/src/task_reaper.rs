@@ -1,11 +1,11 @@
 //! The task reaper, which keeps a limited history of ended tasks and deletes the rest.
 
-use super::slots::DesiredSlots;
 use super::soft_state::SoftState;
-use super::{Change, Orphan, Plan, ReconcileInput, ServiceReconciler};
-use peer_model::ids::NodeId;
+use super::worklist::Scope;
+use super::{Change, Plan, PlanContext, ServiceReconciler};
+use peer_model::ids::{NodeId, ServiceId};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::time::{MonoTime, Now, earlier_deadline};
+use peer_model::time::MonoTime;
 use peer_scheduler::NodeInfo;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,15 +31,18 @@ fn is_reapable(
 }
 
 impl ServiceReconciler<'_> {
-    pub(super) fn reap(&mut self, slots: &DesiredSlots, soft_state: &SoftState) {
+    pub(super) fn reap(&mut self, soft_state: &SoftState) {
         let mut history = Vec::new();
         let mut to_delete = Vec::new();
         // The completed tasks of a job's current run are the only record of its progress.
         let is_job = self.specs.get(&self.target_revision()).is_some_and(|spec| spec.mode.is_job());
         for task in self.tasks.all().filter(|t| !t.desired.is_live()) {
             let status = self.tasks.status(task.id);
-            let may_run = self.may_run_until(task, soft_state).is_some();
-            if may_run || !is_reapable(task, status, self.nodes, soft_state, self.now.mono) {
+            if let Some(until) = self.may_run_until(task, soft_state) {
+                self.worklist.set_timer(task.service, Some(task.slot), until);
+                continue;
+            }
+            if !is_reapable(task, status, self.nodes, soft_state, self.now.mono) {
                 continue;
             }
             let is_current_run = is_job && task.revision == self.service.current;
@@ -51,7 +54,7 @@ impl ServiceReconciler<'_> {
             let removed = task.node.and_then(|node| self.nodes.get(&node)).is_some_and(|n| n.spec.removed);
             let has_valid_status = status.is_some_and(|s| s.has_ended() || !removed);
             let belongs_in_history = task.desired == DesiredState::Shutdown && task.node.is_some() && has_valid_status;
-            if belongs_in_history && (slots.desired.contains(&task.slot) || matches!(task.slot, Slot::Node(_))) {
+            if belongs_in_history && (self.is_desired(task.slot) || matches!(task.slot, Slot::Node(_))) {
                 // Order by the monotonic clock first. If the wall clock were set back, the newest
                 // tasks would be deleted first, and the slot's retry count would be lost with them.
                 let ended = soft_state.ended_since(task.id);
@@ -63,18 +66,28 @@ impl ServiceReconciler<'_> {
         history.sort_unstable();
         for ended in history.chunk_by(|(first, _), (next, _)| first == next) {
             // Always keep the newest task, because the slot's retry backoff is computed from it.
-            to_delete.extend(ended.iter().skip(self.history_limit.max(1)).map(|(_, Reverse((.., id)))| *id));
+            to_delete.extend(ended.iter().skip(self.input.history_limit.max(1)).map(|(_, Reverse((.., id)))| *id));
         }
-        self.tasks.remove(to_delete);
+        to_delete.into_iter().for_each(|id| self.tasks.remove(id));
     }
 }
 
 /// Stops the tasks of removed services and deletes them once they have ended.
-pub(super) fn reap_orphans(input: &ReconcileInput, soft_state: &SoftState, now: Now, plan: &mut Plan) {
-    for Orphan { task, status, spec } in &input.orphans {
-        let until = spec.as_ref().and_then(|spec| soft_state.permits.may_run_until(task, spec, now.mono));
-        plan.wake_at = earlier_deadline(plan.wake_at, until);
-        if until.is_none() && is_reapable(task, *status, input.nodes, soft_state, now.mono) {
+pub(super) fn reap_orphans(
+    service: ServiceId,
+    scope: &Scope,
+    soft_state: &SoftState,
+    context: &mut PlanContext,
+    plan: &mut Plan,
+) {
+    let (input, now) = (context.input, context.now);
+    context.worklist.cancel_timers(service, scope);
+    for task in scope.tasks(service, input.records) {
+        plan.visited_tasks += 1;
+        let spec = input.specs.get(&task.revision);
+        let until = spec.and_then(|spec| soft_state.permits.may_run_until(task, spec, now.mono));
+        until.into_iter().for_each(|until| context.worklist.set_timer(service, Some(task.slot), until));
+        if until.is_none() && is_reapable(task, input.records.status(task), input.nodes, soft_state, now.mono) {
             plan.changes.push(Change::RemoveTask(task.id));
         } else if task.desired < DesiredState::Remove {
             let message = "service removed".to_owned();
@@ -83,7 +96,7 @@ pub(super) fn reap_orphans(input: &ReconcileInput, soft_state: &SoftState, now: 
                 desired: DesiredState::Remove,
                 updated,
                 message,
-                ..(*task).clone()
+                ..task.clone()
             }));
         }
     }

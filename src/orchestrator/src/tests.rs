@@ -5,10 +5,12 @@
 use super::*;
 use peer_model::limits::START_TIMEOUT;
 use peer_model::node::Availability;
+use peer_model::object::FileRef;
+use peer_model::rebalance::RebalancePolicy;
 use peer_model::record::Hlc;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::parse;
-use peer_model::task::PastAttempt;
+use peer_model::task::{PastAttempt, TaskStatus};
 use peer_model::time::WallTime;
 use peer_scheduler::testing::{cluster, id};
 use serde_json::json;
@@ -51,7 +53,7 @@ struct Harness {
     tasks: BTreeMap<TaskId, Task>,
     status: BTreeMap<TaskId, TaskStatus>,
     nodes: BTreeMap<NodeId, NodeInfo>,
-    soft_state: SoftState,
+    orchestrator: Orchestrator,
     placement: PlacementRecords,
     mono: MonoTime,
     /// Milliseconds by which the leader's wall clock has been set back.
@@ -172,7 +174,7 @@ impl Harness {
             tasks: BTreeMap::new(),
             status: BTreeMap::new(),
             nodes: cluster(nodes, |_, _| {}),
-            soft_state: SoftState::default(),
+            orchestrator: Orchestrator::default(),
             placement: PlacementRecords::default(),
             mono: MonoTime(1_000_000),
             clock_set_back_ms: 0,
@@ -202,7 +204,6 @@ impl Harness {
     }
 
     fn plan(&mut self) -> Plan {
-        // Like the core, mark the service dirty only if its input has changed.
         let snapshot = InputSnapshot {
             service: self.service.clone(),
             specs: self.specs.len(),
@@ -212,55 +213,64 @@ impl Harness {
             nodes: self.nodes.clone(),
             placement: self.placement.clone(),
         };
-        if self.last_input.as_ref() != Some(&snapshot) {
-            self.soft_state.mark_all_dirty();
+        if let Some(old) = self.last_input.replace(snapshot) {
+            self.report_changes(&old);
         }
-        self.last_input = Some(snapshot);
-        let mut dirty_state = self.soft_state.clone();
-        dirty_state.mark_all_dirty();
-        let is_idle = self.soft_state.idle_until(self.service.id, self.mono).is_some();
-        let mut soft_state = std::mem::take(&mut self.soft_state);
-        let plan = self.plan_with(&mut soft_state);
-        self.soft_state = soft_state;
-        // Skipping an idle service must give the same result as reconciling it. A plan with changes
-        // was not skipped.
-        if is_idle && plan.changes.is_empty() {
-            assert_eq!(self.plan_with(&mut dirty_state), plan, "an idle service was skipped but needed reconciliation");
-        }
+        let mut orchestrator = std::mem::take(&mut self.orchestrator);
+        let mut complete = orchestrator.clone();
+        complete.cluster_changed();
+        let (plan, last_task_id) = self.plan_with(&mut orchestrator);
+        let expected = self.plan_with(&mut complete).0;
+        assert_eq!(plan.changes, expected.changes, "reconciling the due slots must equal reconciling all slots");
+        (self.orchestrator, self.last_task_id) = (orchestrator, last_task_id);
         plan
     }
 
+    /// Reports the differences from `old` to the orchestrator, as the core does.
+    fn report_changes(&mut self, old: &InputSnapshot) {
+        if old.nodes != self.nodes {
+            self.orchestrator.cluster_changed();
+        }
+        if (&old.service, old.specs, &old.rollout) != (&self.service, self.specs.len(), &self.rollout) {
+            self.orchestrator.service_changed(self.service.id);
+        }
+        if old.placement.moves != self.placement.moves {
+            self.orchestrator.moves_changed(self.service.id);
+        }
+        for id in old.tasks.keys().chain(self.tasks.keys()) {
+            if (old.tasks.get(id), old.status.get(id)) != (self.tasks.get(id), self.status.get(id)) {
+                self.orchestrator.task_changed(*id);
+            }
+        }
+        for name in old.placement.volumes.keys().chain(self.placement.volumes.keys()) {
+            if old.placement.volumes.get(name) != self.placement.volumes.get(name) {
+                self.orchestrator.volume_changed(name);
+            }
+        }
+    }
+
     fn input(&self) -> ReconcileInput<'_> {
-        let state = ServiceState {
-            service: &self.service,
-            specs: self.specs.clone(),
-            rollout: self.rollout.as_ref(),
-            tasks: self.tasks.values().map(|t| (t, self.status.get(&t.id))).collect(),
-            moves: self.placement.moves.clone(),
-        };
-        let volumes = self.placement.volumes.values().cloned();
         ReconcileInput {
-            services: BTreeMap::from([(self.service.id, state)]),
+            records: self,
+            specs: &self.specs,
             nodes: &self.nodes,
-            orphans: Vec::new(),
-            inherited: BTreeSet::new(),
             history_limit: peer_model::limits::DEFAULT_TASK_HISTORY,
-            is_template: Box::new(|_| false),
+            is_inherited: Box::new(|_| false),
+            is_binding_committed: Box::new(|name| self.placement.volumes[name].1),
             address_shortage: Box::new(|_| None),
-            volumes: volumes.map(|(binding, is_committed)| VolumeState { binding, is_committed }).collect(),
             rebalance_policy: self.placement.policy,
             rebalance_delay: peer_model::limits::REBALANCE_DELAY,
         }
     }
 
-    fn plan_with(&mut self, soft_state: &mut SoftState) -> Plan {
+    /// Returns a plan, and the last task id that it used.
+    fn plan_with(&self, orchestrator: &mut Orchestrator) -> (Plan, u128) {
         let mut last_task_id = self.last_task_id;
-        let plan = reconcile(&self.input(), soft_state, self.now(), &mut || {
+        let plan = orchestrator.reconcile(&self.input(), self.now(), &mut || {
             last_task_id += 1;
             TaskId::from_u128(last_task_id)
         });
-        self.last_task_id = last_task_id;
-        plan
+        (plan, last_task_id)
     }
 
     /// Asserts the invariants that every plan must satisfy.
@@ -435,7 +445,53 @@ impl Harness {
     }
 
     fn change_leader(&mut self) {
-        self.soft_state = SoftState::default();
+        self.orchestrator = Orchestrator::default();
+    }
+}
+
+impl Records for Harness {
+    fn services(&self) -> Box<dyn Iterator<Item = &Service> + '_> {
+        Box::new([&self.service].into_iter())
+    }
+
+    fn service(&self, id: ServiceId) -> Option<&Service> {
+        (id == self.service.id).then_some(&self.service)
+    }
+
+    fn rollout(&self, _: ServiceId) -> Option<&Rollout> {
+        self.rollout.as_ref()
+    }
+
+    fn moves(&self, _: ServiceId) -> Option<&Moves> {
+        Some(&self.placement.moves)
+    }
+
+    fn tasks(&self, filter: TaskFilter) -> Box<dyn Iterator<Item = &Task> + '_> {
+        Box::new(self.tasks.values().filter(move |task| match filter {
+            TaskFilter::All | TaskFilter::Service(_) => true,
+            TaskFilter::Slot(_, slot) => task.slot == slot,
+            TaskFilter::Node(node) => task.node == Some(node),
+        }))
+    }
+
+    fn task(&self, id: TaskId) -> Option<&Task> {
+        self.tasks.get(&id)
+    }
+
+    fn status(&self, task: &Task) -> Option<&TaskStatus> {
+        self.status.get(&task.id)
+    }
+
+    fn volumes(&self) -> Box<dyn Iterator<Item = &VolumeBinding> + '_> {
+        Box::new(self.placement.volumes.values().map(|(binding, _)| binding))
+    }
+
+    fn volume(&self, name: &str) -> Option<&VolumeBinding> {
+        self.placement.volumes.get(name).map(|(binding, _)| binding)
+    }
+
+    fn is_template(&self, _: &FileRef) -> bool {
+        false
     }
 }
 

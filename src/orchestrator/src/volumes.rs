@@ -10,6 +10,7 @@
 //! - It also waits until the service's earlier tasks on those volumes have ended.
 //! - It keeps its assignment while its node is lost, and resumes when the node returns.
 
+use super::slot_index::Mark;
 use super::soft_state::SoftState;
 use super::{Change, ServiceReconciler};
 use peer_model::ids::{NodeId, TaskId};
@@ -19,57 +20,46 @@ use peer_model::record::RevisionId;
 use peer_model::spec::VolumeClaim;
 use peer_model::task::{DesiredState, Slot, Task};
 use peer_model::volume::{VOLUME_STOP_REASON, VolumeBinding, VolumeHold, waiting_reason};
-use peer_scheduler::{NodeInfo, Scheduler, UnsuitableNode};
+use peer_scheduler::{NodeInfo, UnsuitableNode};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-/// A binding as the leader sees it.
-#[derive(Debug, Clone)]
-pub struct VolumeState {
-    /// The current version.
-    pub binding: VolumeBinding,
-    /// True if this leader has seen the version committed.
-    pub is_committed: bool,
-}
+/// How often the leader repeats its request for the commitment of a binding.
+const COMMIT_RETRY_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The bindings during one plan, including the changes made so far.
+/// The decisions about volumes during one plan.
 pub(super) struct VolumeTable {
-    states: BTreeMap<String, VolumeState>,
-    changed: BTreeSet<String>,
+    /// The new versions of bindings.
+    changed: BTreeMap<String, VolumeBinding>,
     /// The volumes whose commitment a task is waiting for.
     awaited: BTreeSet<String>,
 }
 
 impl VolumeTable {
-    /// Creates the table, and ends the holds whose coordinating agent is no longer running.
-    pub fn new(states: &[VolumeState], nodes: &BTreeMap<NodeId, NodeInfo>) -> Self {
-        let by_name = states.iter().map(|state| (state.binding.name.clone(), state.clone())).collect();
-        let mut table = Self { states: by_name, changed: BTreeSet::new(), awaited: BTreeSet::new() };
+    /// Creates the table, and ends those holds of `bindings` whose coordinating agent is no longer
+    /// running.
+    pub fn new<'a>(bindings: impl Iterator<Item = &'a VolumeBinding>, nodes: &BTreeMap<NodeId, NodeInfo>) -> Self {
+        let mut table = Self { changed: BTreeMap::new(), awaited: BTreeSet::new() };
         let is_abandoned = |hold: VolumeHold| {
             nodes.get(&hold.node).is_none_or(|node| {
                 node.spec.removed || node.liveness > Liveness::Suspect || node.description.boot_id != hold.boot_id
             })
         };
-        for VolumeState { binding, .. } in states.iter().filter(|state| state.binding.hold.is_some_and(is_abandoned)) {
+        for binding in bindings.filter(|binding| binding.hold.is_some_and(is_abandoned)) {
             table.bind(&binding.name, binding.node);
         }
         table
     }
 
-    fn get(&self, claim: &VolumeClaim) -> Option<&VolumeState> {
-        self.states.get(&claim.name)
-    }
-
     fn bind(&mut self, name: &str, node: NodeId) {
         let binding = VolumeBinding { name: name.to_owned(), node, hold: None, is_automatic: true };
-        self.states.insert(name.to_owned(), VolumeState { binding, is_committed: false });
-        self.changed.insert(name.to_owned());
+        self.changed.insert(name.to_owned(), binding);
     }
 
     /// Appends the changed bindings to `changes`, and returns the names of the awaited volumes.
-    pub fn finish(mut self, changes: &mut Vec<Change>) -> BTreeSet<String> {
-        let changed = self.changed.iter().filter_map(|name| self.states.remove(name));
-        changes.extend(changed.map(|state| Change::PutVolume(state.binding)));
+    pub fn finish(self, changes: &mut Vec<Change>) -> BTreeSet<String> {
+        changes.extend(self.changed.into_values().map(Change::PutVolume));
         self.awaited
     }
 }
@@ -79,6 +69,20 @@ fn is_working(node: &NodeInfo) -> bool {
 }
 
 impl ServiceReconciler<'_> {
+    /// Returns a volume's binding, including the changes of this plan.
+    fn binding(&self, name: &str) -> Option<&VolumeBinding> {
+        self.volumes.changed.get(name).or_else(|| self.input.records.volume(name))
+    }
+
+    /// Records which volumes the loaded slots depend on.
+    pub(super) fn index_volumes(&mut self) {
+        for task in self.tasks.all() {
+            for claim in self.claims(task) {
+                self.index.volumes.entry(claim.name).or_default().insert(task.slot);
+            }
+        }
+    }
+
     pub(super) fn claims(&self, task: &Task) -> Vec<VolumeClaim> {
         let Some(spec) = self.specs.get(&task.revision).filter(|spec| !spec.task.container.mounts.is_empty()) else {
             return Vec::new();
@@ -92,15 +96,15 @@ impl ServiceReconciler<'_> {
 
     /// Returns true if a task with these claims writes to a volume, or reads one that is bound.
     pub(super) fn are_needed(&self, claims: &[VolumeClaim]) -> bool {
-        claims.iter().any(|claim| claim.is_writable || self.volumes.get(claim).is_some())
+        claims.iter().any(|claim| claim.is_writable || self.binding(&claim.name).is_some())
     }
 
     /// Returns the binding that determines the task's node, if there is one. The error explains why
     /// the task can run on no node at the moment.
     pub(super) fn binding_of(&self, task: &Task) -> Result<Option<&VolumeBinding>, String> {
         let mut first: Option<&VolumeBinding> = None;
-        for state in self.claims(task).iter().filter_map(|claim| self.volumes.get(claim)) {
-            let VolumeBinding { name, node, hold, .. } = &state.binding;
+        for binding in self.claims(task).iter().filter_map(|claim| self.binding(&claim.name)) {
+            let VolumeBinding { name, node, hold, .. } = binding;
             if let Some(hold) = hold {
                 return Err(format!("volume {name} is being {}", hold.purpose.participle()));
             }
@@ -110,7 +114,7 @@ impl ServiceReconciler<'_> {
                     "volume {other} is on {there}, but volume {name} is on {here}: run `peer volume move` for one of them"
                 ));
             }
-            first.get_or_insert(&state.binding);
+            first.get_or_insert(binding);
         }
         Ok(first.filter(|_| !is_injected(Bug::IgnoresVolumeBinding)))
     }
@@ -132,7 +136,7 @@ impl ServiceReconciler<'_> {
     /// Returns the slot's last task if it was stopped for its volumes, and its node runs no other task
     /// of the slot.
     fn stopped_by_hold(&self, slot: Slot) -> Option<&Task> {
-        let placed = || self.tasks.all().filter(|t| t.slot == slot && t.node.is_some());
+        let placed = || self.tasks.in_slot(slot).filter(|t| t.node.is_some());
         let last = placed().max_by_key(|t| (t.created, t.id)).filter(|last| last.message == VOLUME_STOP_REASON)?;
         placed().all(|t| !t.desired.is_live() && (t.node != last.node || self.is_terminal(t.id))).then_some(last)
     }
@@ -141,12 +145,11 @@ impl ServiceReconciler<'_> {
     ///
     /// Before a move, an operator may change a constraint so that it excludes the volume's node. If the
     /// move then fails, the slot returns to the revision that ran there, and the update keeps waiting.
-    pub(super) fn revision_for_empty_slot(&self, slot: Slot, scheduler: &Scheduler) -> RevisionId {
+    pub(super) fn revision_for_empty_slot(&self, slot: Slot) -> RevisionId {
         let revision = self.revision_for_new_tasks();
         let resumed = || {
-            self.specs.values().find(|spec| !spec.task.container.mounts.is_empty())?;
             let last = self.stopped_by_hold(slot).filter(|last| self.is_with_data(last))?;
-            let fits = |id| Some(scheduler.check_running_task(last.node?, self.specs.get(&id)?).is_ok());
+            let fits = |id| Some(self.scheduler().check_running_task(last.node?, self.specs.get(&id)?).is_ok());
             (!fits(revision)? && fits(last.revision)?).then_some(last.revision)
         };
         resumed().unwrap_or(revision)
@@ -176,8 +179,8 @@ impl ServiceReconciler<'_> {
                 return task.desired == DesiredState::Running && self.needs_volumes(task);
             };
             let is_drained = || self.nodes.get(&node).is_some_and(|n| n.spec.availability == Availability::Drain);
-            let is_unusable = |claim: &VolumeClaim| match self.volumes.get(claim) {
-                Some(VolumeState { binding, .. }) => {
+            let is_unusable = |claim: &VolumeClaim| match self.binding(&claim.name) {
+                Some(binding) => {
                     binding.hold.is_some() || binding.node != node && !is_injected(Bug::IgnoresVolumeBinding)
                 }
                 // The volume was released, and `bind_volumes` does not bind it to this node again.
@@ -198,14 +201,14 @@ impl ServiceReconciler<'_> {
         let is_usable = |node: &NodeInfo| is_working(node) && node.spec.availability != Availability::Drain;
         let mut unbound = Vec::new();
         for task in self.tasks.live().filter(|task| !task.is_finished(self.tasks.status(task.id))) {
-            let claims = self.claims(task).into_iter().filter(|c| c.is_writable && self.volumes.get(c).is_none());
+            let claims = self.claims(task).into_iter().filter(|c| c.is_writable && self.binding(&c.name).is_none());
             let node = || task.node.filter(|node| self.nodes.get(node).is_some_and(is_usable));
             let newest_first = (task.desired, Reverse(task.created));
             unbound.extend(claims.filter_map(|claim| Some((newest_first, claim.name, node()?))));
         }
         unbound.sort_unstable();
         for (_, name, node) in unbound {
-            if !self.volumes.states.contains_key(&name) {
+            if self.binding(&name).is_none() {
                 self.volumes.bind(&name, node);
             }
         }
@@ -220,27 +223,34 @@ impl ServiceReconciler<'_> {
         let claims = self.claims(task);
         let mut is_ready = true;
         for claim in &claims {
-            match self.volumes.get(claim) {
-                Some(state) if state.is_committed => {}
+            let is_committed =
+                || !self.volumes.changed.contains_key(&claim.name) && (self.input.is_binding_committed)(&claim.name);
+            match self.binding(&claim.name) {
+                Some(_) if is_committed() => {}
                 None if !claim.is_writable => {}
                 _ if is_injected(Bug::StartsBeforeBindingCommitted) => {}
                 _ => {
                     self.volumes.awaited.insert(claim.name.clone());
+                    self.wake_at(task.slot, self.now.mono + COMMIT_RETRY_INTERVAL);
                     is_ready = false;
                 }
             }
         }
-        let is_stopping = |t: &&Task| !t.desired.is_live() && t.node == Some(node) && !self.is_terminal(t.id);
+        let is_stopping = |t: &&Task| !t.desired.is_live() && !self.is_terminal(t.id);
         let shares_volume = |t: &Task| self.claims(t).iter().any(|c| claims.iter().any(|claim| claim.name == c.name));
-        is_ready
-            && (is_injected(Bug::SharesVolumeWithStoppingTask)
-                || !self.tasks.all().filter(is_stopping).any(shares_volume))
+        let is_shared = is_ready
+            && !is_injected(Bug::SharesVolumeWithStoppingTask)
+            && self.tasks.on_node(node).filter(is_stopping).any(shares_volume);
+        if is_shared {
+            self.index.set(Mark::Blocked, task.slot, true);
+        }
+        is_ready && !is_shared
     }
 
     /// Returns the node on which the slot last had a task, if the task would leave data there.
     pub(super) fn preferred_node(&self, task: &Task) -> Option<NodeId> {
         self.specs.get(&task.revision).filter(|spec| spec.has_local_data())?;
-        let earlier = self.tasks.all().filter(|t| t.slot == task.slot && t.id != task.id && t.node.is_some());
+        let earlier = self.tasks.in_slot(task.slot).filter(|t| t.id != task.id && t.node.is_some());
         earlier.max_by_key(|t| (Some(t.id) == task.replaces, t.desired.is_live(), t.updated))?.node
     }
 }

@@ -36,7 +36,7 @@ pub enum FilterFailure {
 
 /// Runs all filters for a new task and returns the first failure, or `None` if the node passes.
 pub fn run_filters(
-    allocation: &NodeAllocation<'_>,
+    allocation: &NodeAllocation,
     usage: &NodeUsage<'_>,
     spec: &ServiceSpec,
     reservation: &Reservation,
@@ -53,12 +53,12 @@ pub fn run_filters(
 
 /// Runs the filters for a new task that do not depend on the node's liveness or availability.
 pub fn check_fit(
-    allocation: &NodeAllocation<'_>,
+    allocation: &NodeAllocation,
     usage: &NodeUsage<'_>,
     spec: &ServiceSpec,
     reservation: &Reservation,
 ) -> Option<FilterFailure> {
-    check_placement(allocation.node, spec)
+    check_placement(&allocation.node, spec)
         .or_else(|| check_resources(allocation, usage, reservation))
         .or_else(|| {
             reservation
@@ -85,7 +85,7 @@ pub fn check_placement(node: &NodeInfo, spec: &ServiceSpec) -> Option<FilterFail
 /// A task that reserves nothing always passes. A CPU or memory capacity of 0 means unknown and
 /// imposes no limit.
 pub fn check_resources(
-    allocation: &NodeAllocation<'_>,
+    allocation: &NodeAllocation,
     usage: &NodeUsage<'_>,
     reservation: &Reservation,
 ) -> Option<FilterFailure> {
@@ -106,7 +106,7 @@ pub fn check_resources(
 /// A node has zero units of a kind that it does not advertise. The check passes until the agent has
 /// reached its engine, because the resources are unknown until then.
 fn find_generic_shortage(
-    allocation: &NodeAllocation<'_>,
+    allocation: &NodeAllocation,
     usage: &NodeUsage<'_>,
     reservation: &Reservation,
 ) -> Option<usize> {

@@ -79,17 +79,23 @@ pub struct ReplacedTask<'r> {
     pub released_spec: Option<&'r ServiceSpec>,
 }
 
+/// Returns whether a task with this spec can keep tasks of other services off its node.
+pub fn reserves_resources(spec: &ServiceSpec) -> bool {
+    let Reservation { nano_cpus, memory, generic, ports } = Reservation::from_spec(spec);
+    nano_cpus > 0 || memory > 0 || !generic.is_empty() || !ports.is_empty()
+}
+
 /// Selects nodes for tasks and tracks the reservations on each node.
-#[derive(Debug, Clone)]
-pub struct Scheduler<'a> {
+#[derive(Debug, Clone, Default)]
+pub struct Scheduler {
     /// Sorted by node id.
-    allocations: Vec<NodeAllocation<'a>>,
+    allocations: Vec<NodeAllocation>,
     by_service: BTreeMap<ServiceId, BTreeMap<NodeId, ServiceReservations>>,
 }
 
-impl<'a> Scheduler<'a> {
+impl Scheduler {
     /// Creates a scheduler with no reservations on `nodes`.
-    pub fn new(nodes: &'a BTreeMap<NodeId, NodeInfo>) -> Self {
+    pub fn new(nodes: &BTreeMap<NodeId, NodeInfo>) -> Self {
         Self { allocations: nodes.values().map(NodeAllocation::new).collect(), by_service: BTreeMap::new() }
     }
 
@@ -125,6 +131,17 @@ impl<'a> Scheduler<'a> {
         }
         if service_reservations.count == 0 {
             by_node.remove(&node);
+        }
+        if by_node.is_empty() {
+            self.by_service.remove(&service);
+        }
+    }
+
+    /// Undoes a [`Self::reserve_deferred`] call with the same arguments.
+    pub fn release_deferred(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
+        self.release(node, service, spec);
+        if let Some(index) = self.allocation_index(node) {
+            self.allocations[index].unmark_deferred(&Reservation::from_spec(spec));
         }
     }
 
@@ -186,7 +203,7 @@ impl<'a> Scheduler<'a> {
         let Some(index) = self.allocation_index(node) else { return Err(UnsuitableNode::unknown_node()) };
         let reservation = Reservation::from_spec(spec);
         let allocation = &self.allocations[index];
-        let failure = filter::check_placement(allocation.node, spec)
+        let failure = filter::check_placement(&allocation.node, spec)
             .or_else(|| filter::check_resources(allocation, &allocation.usage_excluding(&reservation), &reservation));
         failure.map_or(Ok(()), |failure| Err(failure.into_error(spec)))
     }
@@ -205,7 +222,7 @@ impl<'a> Scheduler<'a> {
         };
         self.allocations
             .iter()
-            .map(|allocation| allocation.node)
+            .map(|allocation| &allocation.node)
             .filter(|node| is_eligible(node))
             .map(|node| node.id)
             .collect()

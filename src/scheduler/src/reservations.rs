@@ -79,9 +79,9 @@ impl ServiceReservations {
 
 /// A node and the sum of all reservations on it.
 #[derive(Debug, Clone)]
-pub struct NodeAllocation<'a> {
+pub struct NodeAllocation {
     /// The node.
-    pub node: &'a NodeInfo,
+    pub node: NodeInfo,
     /// Cached result of [`NodeInfo::not_ready_reason`].
     pub not_ready_reason: Option<NotReadyReason>,
     tasks: u32,
@@ -117,11 +117,11 @@ pub struct NodeUsage<'r> {
     freed_generic: [Option<&'r GenericResources>; 2],
 }
 
-impl<'a> NodeAllocation<'a> {
+impl NodeAllocation {
     /// Creates an allocation with no reservations.
-    pub fn new(node: &'a NodeInfo) -> Self {
+    pub fn new(node: &NodeInfo) -> Self {
         Self {
-            node,
+            node: node.clone(),
             not_ready_reason: node.not_ready_reason(),
             tasks: 0,
             nano_cpus: 0,
@@ -139,6 +139,18 @@ impl<'a> NodeAllocation<'a> {
         self.deferred.memory = self.deferred.memory.saturating_add(reservation.memory);
         for (kind, count) in &reservation.generic {
             *self.deferred.generic.entry(kind.clone()).or_default() += count;
+        }
+    }
+
+    /// Undoes [`Self::mark_deferred`].
+    pub fn unmark_deferred(&mut self, reservation: &Reservation) {
+        self.deferred.nano_cpus = self.deferred.nano_cpus.saturating_sub(reservation.nano_cpus);
+        self.deferred.memory = self.deferred.memory.saturating_sub(reservation.memory);
+        for (kind, count) in &reservation.generic {
+            self.deferred
+                .generic
+                .entry(kind.clone())
+                .and_modify(|deferred| *deferred = deferred.saturating_sub(*count));
         }
     }
 

@@ -39,7 +39,7 @@ pub struct SpreadTree {
 
 impl SpreadTree {
     /// Builds the tree for the spread preferences of `request`.
-    pub fn build(scheduler: &Scheduler<'_>, request: &PlacementRequest<'_>) -> Self {
+    pub fn build(scheduler: &Scheduler, request: &PlacementRequest<'_>) -> Self {
         let preferences = &request.spec.task.placement.spread;
         let mut tree = Self { levels: preferences.len(), path: Vec::new(), tasks: Vec::new() };
         if tree.levels == 0 {

@@ -86,11 +86,7 @@ pub fn replacing<'r>(
 }
 
 /// Places `count` tasks one at a time and returns the number placed on each node.
-pub fn place_tasks(
-    scheduler: &mut Scheduler<'_>,
-    request: &PlacementRequest<'_>,
-    count: usize,
-) -> BTreeMap<NodeId, u32> {
+pub fn place_tasks(scheduler: &mut Scheduler, request: &PlacementRequest<'_>, count: usize) -> BTreeMap<NodeId, u32> {
     let mut counts = BTreeMap::new();
     for _ in 0..count {
         let node = scheduler.select_node(request).unwrap();

@@ -22,6 +22,11 @@ impl SpecCache {
         self.specs.get(&id)
     }
 
+    /// Returns all loaded specs.
+    pub fn all(&self) -> &BTreeMap<RevisionId, Arc<ServiceSpec>> {
+        &self.specs
+    }
+
     /// Returns the parsed spec of a revision, or `None` if its record is missing or invalid. Logs a
     /// warning if it is invalid.
     ///

@@ -16,7 +16,7 @@ use crate::outbox::Outbox;
 use clock_check::ClockCheck;
 use commits::Commits;
 use peer_lease::Lease;
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
 use peer_model::record::{Hlc, Key, Stamp, Term, Value};
@@ -24,7 +24,7 @@ use peer_model::rollout::Rollout;
 use peer_model::time::{MonoTime, Now, WallTime, earlier_deadline};
 use peer_model::wire::message::{CommittedVersion, Message, PermitRequest};
 use peer_network::allocator::Allocator;
-use peer_orchestrator::SoftState;
+use peer_orchestrator::Orchestrator;
 use peer_store::Store;
 use permits::PermitIssuer;
 use planner::Planner;
@@ -92,7 +92,7 @@ impl Leader {
             commits: Commits::default(),
             planner: Planner::new(
                 term,
-                SoftState::new(now.mono, down),
+                Orchestrator::new(now.mono, down),
                 Allocator::new(rng.random()),
                 self.rebalance_delay,
             ),
@@ -158,7 +158,7 @@ impl Leader {
             }
             planned |= decisions.write(&mut cluster.store, now);
         }
-        responses.extend(permit_issuer.respond(&mut planner.soft_state, cluster, now));
+        responses.extend(permit_issuer.respond(planner.permits(), cluster, now));
         Step { progressed: confirmed || planned || voter_change_unblocked || !responses.is_empty(), responses }
     }
 
@@ -187,17 +187,19 @@ impl Leader {
         self.state.as_deref_mut().filter(|state| lease.held_term(now) == Some(state.term))
     }
 
-    /// Schedules a plan because an input of these services has changed.
-    pub fn schedule_plan(&mut self, services: impl IntoIterator<Item = ServiceId>) {
-        if let Some(state) = &mut self.state {
-            state.planner.schedule(services);
+    /// Schedules the work that depends on a record.
+    pub fn record_changed(&mut self, key: &Key) {
+        let Some(state) = &mut self.state else { return };
+        state.planner.record_changed(key);
+        if matches!(key, Key::Task(_)) {
+            state.permit_issuer.recheck();
         }
     }
 
-    /// Schedules a plan because an input shared by all services has changed.
-    pub fn schedule_full_plan(&mut self) {
+    /// Schedules a plan of all services, because a node's liveness has changed.
+    pub fn liveness_changed(&mut self) {
         if let Some(state) = &mut self.state {
-            state.planner.schedule_all();
+            state.planner.cluster_changed();
         }
     }
 
@@ -231,17 +233,10 @@ impl Leader {
         self.state.as_ref().map(|state| state.voter_sync.lagging_voters(cluster)).unwrap_or_default()
     }
 
-    /// Evaluates the open permit requests again in the next step, because a task has changed.
-    pub fn recheck_permits(&mut self) {
-        if let Some(state) = &mut self.state {
-            state.permit_issuer.recheck();
-        }
-    }
-
     /// Records that a member's machine is up but its agent is not running.
     pub fn record_agent_missing(&mut self, node: NodeId, now: MonoTime) {
         if let Some(state) = &mut self.state {
-            state.planner.soft_state.permits.record_agent_missing(node, now);
+            state.planner.permits().record_agent_missing(node, now);
         }
     }
 
@@ -260,12 +255,14 @@ impl Leader {
         if leadership_id != permit_issuer.leadership_id() {
             return Some(permit_issuer.response(number, Vec::new()));
         }
-        let changed = planner.soft_state.permits.record_requests(from, number, requests, now)?;
-        permit_issuer.recheck();
-        let services: Vec<_> = changed.iter().filter_map(|task| cluster.store.task(*task)).map(|t| t.service).collect();
-        if !services.is_empty() {
-            planner.schedule(services);
+        let is_first = !planner.permits().has_report(from);
+        let mut changed = planner.permits().record_requests(from, number, requests, now)?;
+        if is_first {
+            // The report also shows that the node's other tasks are not running.
+            changed.extend(cluster.store.tasks_on(from).map(|task| task.id));
         }
+        permit_issuer.recheck();
+        changed.into_iter().for_each(|task| planner.record_changed(&Key::TaskStatus(task)));
         None
     }
 }

@@ -1,7 +1,7 @@
 //! Granting of run permits, which fence at-most-once tasks.
 //!
 //! The leader grants a permit only when no other task of the slot can still be running. The
-//! orchestrator's soft state keeps the table of requests and grants.
+//! orchestrator keeps the table of requests and grants.
 
 use crate::cluster::ClusterState;
 use peer_model::ids::{NodeId, TaskId};
@@ -10,7 +10,7 @@ use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, Task};
 use peer_model::time::{MonoTime, Now, earlier_deadline};
 use peer_model::wire::message::{Message, PermitRequest};
-use peer_orchestrator::SoftState;
+use peer_orchestrator::PermitTable;
 use std::time::Duration;
 
 /// How often a request is evaluated while it waits for a task that runs without a permit.
@@ -66,22 +66,22 @@ impl PermitIssuer {
     }
 
     /// Returns the responses to new permit requests, and to open requests that can now be granted.
-    pub fn respond(&mut self, soft_state: &mut SoftState, cluster: &ClusterState, now: Now) -> Vec<(NodeId, Message)> {
+    pub fn respond(&mut self, permits: &mut PermitTable, cluster: &ClusterState, now: Now) -> Vec<(NodeId, Message)> {
         if !self.due && self.recheck_at.is_none_or(|at| at > now.mono) {
             return Vec::new();
         }
         (self.due, self.recheck_at) = (false, None);
         let mut responses = Vec::new();
-        for (node, number, requests) in soft_state.permits.pending_requests() {
+        for (node, number, requests) in permits.pending_requests() {
             let mut granted = Vec::new();
             for request in requests {
-                match decide(node, &request, soft_state, cluster, now) {
+                match decide(node, &request, permits, cluster, now) {
                     PermitDecision::Grant => granted.push(request.task),
                     PermitDecision::Defer(at) => self.recheck_at = earlier_deadline(self.recheck_at, at),
-                    PermitDecision::Deny => soft_state.permits.deny(node, request.task),
+                    PermitDecision::Deny => permits.deny(node, request.task),
                 }
             }
-            if soft_state.permits.mark_responded(node) || !granted.is_empty() {
+            if permits.mark_responded(node) || !granted.is_empty() {
                 responses.push((node, self.response(number, granted)));
             }
         }
@@ -92,11 +92,10 @@ impl PermitIssuer {
 fn decide(
     node: NodeId,
     request: &PermitRequest,
-    soft_state: &mut SoftState,
+    permits: &mut PermitTable,
     cluster: &ClusterState,
     now: Now,
 ) -> PermitDecision {
-    let permits = &mut soft_state.permits;
     let Some(task) = cluster.store.task(request.task).filter(|t| t.node == Some(node)) else {
         return PermitDecision::Deny;
     };
@@ -111,8 +110,7 @@ fn decide(
         return PermitDecision::Grant;
     }
     let Some(own_spec) = cluster.specs.get(task.revision) else { return PermitDecision::Defer(None) };
-    let others: Vec<&Task> =
-        cluster.store.tasks().filter(|t| t.service == task.service && t.slot == task.slot && t.id != task.id).collect();
+    let others: Vec<&Task> = cluster.store.tasks_in(task.service, task.slot).filter(|t| t.id != task.id).collect();
     // If another task's spec is no longer available, assume that it equals this task's spec.
     let spec = |other: &Task| cluster.specs.get(other.revision).unwrap_or(own_spec).clone();
     let maybe_running: Vec<(TaskId, MonoTime)> =

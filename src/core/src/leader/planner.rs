@@ -5,18 +5,19 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
-use crate::planning::{self, addresses, node_infos};
-use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
+use crate::planning::addresses::{self, ChangedRecords};
+use crate::planning::{self, node_infos};
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::invariants;
+use peer_model::object::ObjectKind;
 use peer_model::rebalance::{Moves, Rebalance};
 use peer_model::record::{Key, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::spec::ServiceSpec;
-use peer_model::time::{MonoTime, Now};
-use peer_model::volume::VolumeBinding;
+use peer_model::time::{MonoTime, Now, earlier_deadline};
 use peer_model::wire::message::CommittedVersion;
 use peer_network::allocator::Allocator;
-use peer_orchestrator::{Change, ReconcileInput, SoftState, VolumeState};
+use peer_orchestrator::{Change, Orchestrator, PermitTable, ReconcileInput};
 use peer_scheduler::NodeInfo;
 use peer_store::Store;
 use rand::rngs::ChaCha8Rng;
@@ -26,17 +27,17 @@ use std::time::Duration;
 
 /// The minimum delay before a plan that runs on a timer, so that close deadlines share one plan.
 const PLAN_DEBOUNCE: Duration = Duration::from_millis(5);
-/// The pause after a plan, per task. Planning visits every task, so the pause leaves time for other
-/// work.
+/// The pause after a plan that changed something, so that the next plan handles a batch of changes.
+const COOLDOWN: Duration = Duration::from_millis(2);
+/// The additional pause for each task that a plan has visited. It leaves time for other work.
 const COOLDOWN_PER_TASK: Duration = Duration::from_micros(4);
-/// How often the planner repeats its requests for the commitment of volume bindings.
-const COMMIT_RETRY_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Schedules and runs the plans of one term.
 pub struct Planner {
-    /// The orchestrator's state between plans.
-    pub soft_state: SoftState,
+    orchestrator: Orchestrator,
     allocator: Allocator,
+    /// What the allocator must visit in the next plan. `None` stands for everything.
+    changed_records: Option<ChangedRecords>,
     term: Term,
     plan_at: Option<MonoTime>,
     /// The earliest time at which a change may trigger another plan.
@@ -75,10 +76,11 @@ impl Decisions {
 
 impl Planner {
     /// Creates a planner that has no plan scheduled.
-    pub fn new(term: Term, soft_state: SoftState, allocator: Allocator, rebalance_delay: Duration) -> Self {
+    pub fn new(term: Term, orchestrator: Orchestrator, allocator: Allocator, rebalance_delay: Duration) -> Self {
         Self {
-            soft_state,
+            orchestrator,
             allocator,
+            changed_records: None,
             term,
             plan_at: None,
             cooldown_until: MonoTime(0),
@@ -95,8 +97,14 @@ impl Planner {
             && self.committed_volumes.get(name) < Some(&version.stamp)
         {
             self.committed_volumes.insert(name.clone(), version.stamp);
-            self.schedule([]);
+            self.orchestrator.volume_changed(name);
+            self.schedule();
         }
+    }
+
+    /// Returns the run permits of at-most-once tasks.
+    pub fn permits(&mut self) -> &mut PermitTable {
+        self.orchestrator.permits()
     }
 
     /// Returns when the next plan is due.
@@ -119,17 +127,48 @@ impl Planner {
         self.plan_at = Some(now);
     }
 
-    /// Schedules a plan of these services for the end of the cooldown.
-    pub fn schedule(&mut self, services: impl IntoIterator<Item = ServiceId>) {
-        services.into_iter().for_each(|service| self.soft_state.mark_dirty(service));
-        self.plan_at = Some(self.plan_at.map_or(self.cooldown_until, |at| at.min(self.cooldown_until)));
+    /// Schedules a plan of whatever depends on this record.
+    pub fn record_changed(&mut self, key: &Key) {
+        match key {
+            Key::Task(id) | Key::TaskStatus(id) => {
+                self.orchestrator.task_changed(*id);
+                self.changed_records.iter_mut().for_each(|changed| _ = changed.tasks.insert(*id));
+            }
+            Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _) => {
+                self.orchestrator.service_changed(*id);
+                self.changed_records.iter_mut().for_each(|changed| _ = changed.services.insert(*id));
+            }
+            Key::VirtualIps(id) => self.changed_records.iter_mut().for_each(|changed| _ = changed.services.insert(*id)),
+            Key::Rebalance(service) => self.orchestrator.moves_changed(*service),
+            Key::Volume(name) => self.orchestrator.volume_changed(name),
+            Key::NodeDescription(_) | Key::NodeSpec(_) | Key::TaskHistoryLimit => self.cluster_changed(),
+            Key::Object(ObjectKind::Network, _)
+            | Key::Cluster
+            | Key::NetworkSettings
+            | Key::IngressNetwork
+            | Key::Subnet(_)
+            | Key::NodeBlocks(_)
+            | Key::Attachments(_) => self.changed_records = None,
+            Key::Object(..)
+            | Key::VoterSet
+            | Key::MetricsSalt
+            | Key::RebalancePolicy
+            | Key::SwarmSettings
+            | Key::NodeName(_) => return,
+        }
+        self.schedule();
     }
 
     /// Schedules a plan of all services, with fresh information about the nodes.
-    pub fn schedule_all(&mut self) {
-        self.soft_state.mark_all_dirty();
+    pub fn cluster_changed(&mut self) {
+        self.orchestrator.cluster_changed();
         self.nodes = None;
-        self.schedule([]);
+        self.schedule();
+    }
+
+    /// Schedules a plan for the end of the cooldown.
+    fn schedule(&mut self) {
+        self.plan_at = Some(self.plan_at.map_or(self.cooldown_until, |at| at.min(self.cooldown_until)));
     }
 
     /// Runs a plan, schedules the next one and logs changes of rollout states.
@@ -137,23 +176,26 @@ impl Planner {
         let nodes = self.nodes.take().unwrap_or_else(|| node_infos(cluster));
         let mut rng = ChaCha8Rng::seed_from_u64(rng.random());
         let shortages = self.allocator.shortages().clone();
-        let (mut plan, tasks) = {
-            let input = self.reconcile_input(cluster, &nodes, &shortages);
-            let tasks: usize = input.services.values().map(|state| state.tasks.len()).sum();
-            let plan = peer_orchestrator::reconcile(&input, &mut self.soft_state, now, &mut || {
-                TaskId::from_u128(rng.random())
-            });
-            let tasks = tasks + plan.changes.len();
-            (plan, tasks)
-        };
-        self.nodes = Some(nodes);
-        self.cooldown_until = now.mono + COOLDOWN_PER_TASK * u32::try_from(tasks).unwrap_or(u32::MAX);
-        let commit_retry = (!plan.awaited_volumes.is_empty()).then(|| now.mono + COMMIT_RETRY_INTERVAL);
-        let timers = [plan.wake_at, commit_retry, Some(self.soft_state.next_rebalance_check())];
-        self.plan_at = timers.into_iter().flatten().min().map(|wake| wake.max(now.mono + PLAN_DEBOUNCE));
-        let mut changes = addresses::allocate(&mut self.allocator, cluster, &mut plan.changes, now.wall);
+        let mut orchestrator = std::mem::take(&mut self.orchestrator);
+        let mut new_id = || TaskId::from_u128(rng.random());
+        let mut plan = orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
+        (self.orchestrator, self.nodes) = (orchestrator, Some(nodes));
+
+        let pause = if plan.changes.is_empty() { Duration::ZERO } else { COOLDOWN };
+        self.cooldown_until =
+            now.mono + pause + COOLDOWN_PER_TASK * u32::try_from(plan.visited_tasks).unwrap_or(u32::MAX);
+        let timer = earlier_deadline(plan.wake_at, Some(self.orchestrator.next_rebalance_check()));
+        self.plan_at = timer.map(|at| at.max(now.mono + PLAN_DEBOUNCE));
+        let changed_records = self.changed_records.replace(ChangedRecords::default()).filter(|_| !plan.is_resync);
+        let mut changes =
+            addresses::allocate(&mut self.allocator, cluster, changed_records, &mut plan.changes, now.wall);
+        if plan.wake_at.is_some_and(|at| at <= now.mono) {
+            // Some services are still due.
+            self.plan_at = None;
+            self.schedule();
+        }
         if *self.allocator.shortages() != shortages {
-            self.schedule([]);
+            self.cluster_changed();
         }
         let (mut deletions, mut proposals) = (Vec::new(), Vec::new());
         for change in plan.changes {
@@ -203,27 +245,22 @@ impl Planner {
     }
 
     fn reconcile_input<'a>(
-        &self,
+        &'a self,
         cluster: &'a ClusterState,
         nodes: &'a BTreeMap<NodeId, NodeInfo>,
-        shortages: &'a BTreeMap<ObjectId, String>,
     ) -> ReconcileInput<'a> {
-        let store = &cluster.store;
-        let stamp = |key: Key| store.record(&key).map(|record| record.stamp);
-        let unplaced = store.unplaced_tasks().filter(|task| task.desired.is_live()).map(|task| task.id);
-        let volume_state = |binding: &VolumeBinding| VolumeState {
-            binding: binding.clone(),
-            is_committed: self.committed_volumes.get(&binding.name).copied()
-                == stamp(Key::Volume(binding.name.clone())),
-        };
+        let (store, shortages) = (&cluster.store, self.allocator.shortages());
+        let stamp = move |key: Key| store.record(&key).map(|record| record.stamp);
         ReconcileInput {
-            inherited: unplaced.filter(|id| stamp(Key::Task(*id)).is_some_and(|s| s.term < self.term)).collect(),
+            is_inherited: Box::new(move |id| stamp(Key::Task(id)).is_some_and(|stamp| stamp.term < self.term)),
+            is_binding_committed: Box::new(move |name| {
+                self.committed_volumes.get(name).copied() == stamp(Key::Volume(name.to_owned()))
+            }),
             address_shortage: Box::new(move |spec: &ServiceSpec| {
                 let resolver = Resolver::new(cluster.id, store);
                 let mut networks = spec.task.container.networks.iter().filter(|_| !shortages.is_empty());
                 networks.find_map(|network| shortages.get(&resolver.network_id(network)).cloned())
             }),
-            volumes: store.volumes().map(volume_state).collect(),
             rebalance_delay: self.rebalance_delay,
             ..planning::reconcile_input(cluster, nodes)
         }
@@ -235,20 +272,15 @@ impl Planner {
             return Vec::new();
         }
         let nodes = node_infos(cluster);
-        let mut soft_state = self.soft_state.clone();
-        soft_state.mark_all_dirty();
+        let mut orchestrator = self.orchestrator.clone();
+        orchestrator.cluster_changed();
         let mut next = u128::MAX;
         let mut new_id = || {
             next -= 1;
             TaskId::from_u128(next)
         };
-        let mut plan = peer_orchestrator::reconcile(
-            &self.reconcile_input(cluster, &nodes, self.allocator.shortages()),
-            &mut soft_state,
-            now,
-            &mut new_id,
-        );
-        let writes = addresses::allocate(&mut self.allocator.clone(), cluster, &mut plan.changes, now.wall);
+        let mut plan = orchestrator.reconcile(&self.reconcile_input(cluster, &nodes), now, &mut new_id);
+        let writes = addresses::allocate(&mut self.allocator.clone(), cluster, None, &mut plan.changes, now.wall);
         let changes = plan.changes.iter().map(|change| format!("{change:?}"));
         changes.chain(writes.iter().map(|write| format!("{write:?}"))).collect()
     }

@@ -3,23 +3,34 @@
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{ObjectId, ServiceId, TaskId};
-use peer_model::record::{Key, RevisionId, Value};
+use peer_model::record::RevisionId;
 use peer_model::service::Service;
 use peer_model::spec::EndpointMode;
 use peer_model::task::Task;
 use peer_model::time::WallTime;
-use peer_network::allocator::{Allocator, PlannedTask, ServiceNeeds};
+use peer_network::allocator::{Allocator, Changes, PlannedTask, ServiceNeeds, Writes};
 use peer_orchestrator::Change;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The tasks and services whose records have changed since the allocator last ran.
+#[derive(Default)]
+pub struct ChangedRecords {
+    /// The tasks whose assignment or status has changed.
+    pub tasks: BTreeSet<TaskId>,
+    /// The services whose needs or virtual IPs may have changed.
+    pub services: BTreeSet<ServiceId>,
+}
 
 /// Adds addresses to the task assignments in `changes`, and returns the allocator's other writes.
+/// With `changed_records`, no other input of the allocator may have changed since it last ran.
 pub fn allocate(
     allocator: &mut Allocator,
     cluster: &ClusterState,
+    changed_records: Option<ChangedRecords>,
     changes: &mut Vec<Change>,
     now: WallTime,
-) -> Vec<(Key, Option<Value>)> {
+) -> Writes {
     let store = &cluster.store;
     let mut changed: BTreeMap<TaskId, Option<Task>> = BTreeMap::new();
     for change in std::mem::take(changes) {
@@ -32,12 +43,23 @@ pub fn allocate(
             other => changes.push(other),
         }
     }
-    let mut all: Vec<Cow<Task>> = store.tasks().filter(|t| !changed.contains_key(&t.id)).map(Cow::Borrowed).collect();
-    all.extend(changed.into_values().flatten().map(Cow::Owned));
-    let mut tasks: Vec<PlannedTask> = all.into_iter().map(|task| planned_task(task, cluster)).collect();
-    let services: BTreeMap<ServiceId, _> = store.services().map(|s| (s.id, needs_of(s, cluster))).collect();
-
-    let writes = allocator.allocate(&cluster.allocator_input(), &services, &mut tasks, now);
+    let updated = changed_records.and_then(|ChangedRecords { tasks: mut ids, mut services }| {
+        ids.extend(services.iter().flat_map(|service| store.tasks_of(*service)).map(|task| task.id));
+        let mut tasks = planned_tasks(ids.iter().filter_map(|id| store.task(*id)), &changed, cluster);
+        services.extend(tasks.iter().map(|planned| planned.task.service));
+        let removed = changed.iter().filter(|(_, task)| task.is_none()).map(|(id, _)| *id);
+        let changes = Changes {
+            services: services.iter().map(|service| (*service, store.virtual_ips(*service))).collect(),
+            deleted_tasks: ids.into_iter().filter(|id| store.task(*id).is_none()).chain(removed).collect(),
+        };
+        let needs = services.iter().filter_map(|id| Some((*id, needs_of(store.service(*id)?, cluster)))).collect();
+        Some((allocator.update(&changes, &needs, &mut tasks, now)?, tasks))
+    });
+    let (writes, tasks) = updated.unwrap_or_else(|| {
+        let mut tasks = planned_tasks(store.tasks(), &changed, cluster);
+        let needs = store.services().map(|service| (service.id, needs_of(service, cluster))).collect();
+        (allocator.allocate(&cluster.allocator_input(), &needs, &mut tasks, now), tasks)
+    });
     for PlannedTask { task, .. } in tasks {
         // The allocator may have undone the orchestrator's only change.
         if let Cow::Owned(task) = task
@@ -47,6 +69,17 @@ pub fn allocate(
         }
     }
     writes
+}
+
+/// Returns the tasks in `stored` that the plan has not changed, and those that it has written.
+fn planned_tasks<'a>(
+    stored: impl Iterator<Item = &'a Task>,
+    changed: &BTreeMap<TaskId, Option<Task>>,
+    cluster: &ClusterState,
+) -> Vec<PlannedTask<'a>> {
+    let unchanged = stored.filter(|task| !changed.contains_key(&task.id)).map(Cow::Borrowed);
+    let written = changed.values().flatten().cloned().map(Cow::Owned);
+    unchanged.chain(written).map(|task| planned_task(task, cluster)).collect()
 }
 
 fn planned_task<'a>(task: Cow<'a, Task>, cluster: &ClusterState) -> PlannedTask<'a> {

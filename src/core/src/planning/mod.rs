@@ -8,14 +8,18 @@ pub use provisional::ProvisionalReplicas;
 
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
-use peer_model::ids::{NodeId, ServiceId};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::REBALANCE_DELAY;
 use peer_model::node::Liveness;
 use peer_model::object::FileRef;
-use peer_orchestrator::{Orphan, ReconcileInput, ServiceState};
+use peer_model::rebalance::Moves;
+use peer_model::rollout::Rollout;
+use peer_model::service::Service;
+use peer_model::task::{Task, TaskStatus};
+use peer_model::volume::VolumeBinding;
+use peer_orchestrator::{ReconcileInput, Records, TaskFilter};
 use peer_scheduler::NodeInfo;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Returns the scheduler's view of every node that has a description.
 pub fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
@@ -30,45 +34,62 @@ pub fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
 
 /// Returns the orchestrator's input, without the parts that only a leader knows.
 pub fn reconcile_input<'a>(cluster: &'a ClusterState, nodes: &'a BTreeMap<NodeId, NodeInfo>) -> ReconcileInput<'a> {
-    let mut services: BTreeMap<ServiceId, ServiceState<'a>> = BTreeMap::new();
-    for service in cluster.store.services() {
-        let rollout = cluster.store.rollout(service.id);
-        let moves = cluster.store.moves(service.id).cloned().unwrap_or_default();
-        services
-            .insert(service.id, ServiceState { service, specs: BTreeMap::new(), rollout, tasks: Vec::new(), moves });
-    }
-    let mut orphans = Vec::new();
-    for task in cluster.store.tasks() {
-        let status = cluster.store.status_of(task);
-        match services.get_mut(&task.service) {
-            Some(state) => state.tasks.push((task, status)),
-            None => {
-                let spec = cluster.specs.get(task.revision).cloned();
-                orphans.push(Orphan { task, status, spec });
-            }
-        }
-    }
-    for state in services.values_mut() {
-        let referenced = [Some(state.service.current), state.service.previous, state.rollout.map(|r| r.to)];
-        let referenced = referenced.into_iter().chain([state.rollout.and_then(|r| r.from)]).flatten();
-        for id in referenced.chain(state.tasks.iter().map(|(t, _)| t.revision)) {
-            if let Entry::Vacant(entry) = state.specs.entry(id)
-                && let Some(spec) = cluster.specs.get(id)
-            {
-                entry.insert(spec.clone());
-            }
-        }
-    }
     ReconcileInput {
-        services,
+        records: cluster,
+        specs: cluster.specs.all(),
         nodes,
-        orphans,
-        inherited: BTreeSet::new(),
         history_limit: cluster.store.task_history(),
-        is_template: Box::new(|file: &FileRef| Resolver::new(cluster.id, &cluster.store).is_template(file)),
+        is_inherited: Box::new(|_| false),
+        is_binding_committed: Box::new(|_| false),
         address_shortage: Box::new(|_| None),
-        volumes: Vec::new(),
         rebalance_policy: cluster.store.rebalance_policy(),
         rebalance_delay: REBALANCE_DELAY,
+    }
+}
+
+impl Records for ClusterState {
+    fn services(&self) -> Box<dyn Iterator<Item = &Service> + '_> {
+        Box::new(self.store.services())
+    }
+
+    fn service(&self, id: ServiceId) -> Option<&Service> {
+        self.store.service(id)
+    }
+
+    fn rollout(&self, service: ServiceId) -> Option<&Rollout> {
+        self.store.rollout(service)
+    }
+
+    fn moves(&self, service: ServiceId) -> Option<&Moves> {
+        self.store.moves(service)
+    }
+
+    fn tasks(&self, filter: TaskFilter) -> Box<dyn Iterator<Item = &Task> + '_> {
+        match filter {
+            TaskFilter::All => Box::new(self.store.tasks()),
+            TaskFilter::Service(service) => Box::new(self.store.tasks_of(service)),
+            TaskFilter::Slot(service, slot) => Box::new(self.store.tasks_in(service, slot)),
+            TaskFilter::Node(node) => Box::new(self.store.tasks_on(node)),
+        }
+    }
+
+    fn task(&self, id: TaskId) -> Option<&Task> {
+        self.store.task(id)
+    }
+
+    fn status(&self, task: &Task) -> Option<&TaskStatus> {
+        self.store.status_of(task)
+    }
+
+    fn volumes(&self) -> Box<dyn Iterator<Item = &VolumeBinding> + '_> {
+        Box::new(self.store.volumes())
+    }
+
+    fn volume(&self, name: &str) -> Option<&VolumeBinding> {
+        self.store.volume(name)
+    }
+
+    fn is_template(&self, file: &FileRef) -> bool {
+        Resolver::new(self.id, &self.store).is_template(file)
     }
 }

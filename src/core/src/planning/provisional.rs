@@ -63,7 +63,7 @@ impl ProvisionalReplicas {
         // The allocator starts at a random address, so a clash with another partition is unlikely.
         // The next leader repairs it. The allocator's other results are for a leader to write.
         let mut changes = tasks.into_iter().map(Change::PutTask).collect();
-        addresses::allocate(&mut Allocator::new(rng.random()), cluster, &mut changes, now.wall);
+        addresses::allocate(&mut Allocator::new(rng.random()), cluster, None, &mut changes, now.wall);
         let mut writes = Vec::new();
         for change in changes {
             if let Change::PutTask(task) = change

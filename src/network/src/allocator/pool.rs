@@ -16,7 +16,8 @@ const BLOCK_SHARE: u32 = 8;
 const MIN_BLOCK_SIZE: u32 = 8;
 const MAX_BLOCK_SIZE: u32 = 128;
 
-/// The allocation state of one subnet during one plan.
+/// The allocation state of one subnet.
+#[derive(Debug, Clone)]
 pub struct AddressPool {
     prefix: Ipv4Net,
     range: Range<u32>,
@@ -76,7 +77,7 @@ impl AddressPool {
         self.retired.insert(address.to_bits());
     }
 
-    /// Makes an address available again that [`Self::allocate`] has just returned.
+    /// Makes a claimed or allocated address available again.
     pub fn release(&mut self, address: Ipv4Addr) {
         self.used.remove(&address.to_bits());
         self.is_full = false;

@@ -25,9 +25,9 @@ impl Harness {
                 may_be_running: true,
                 permit_valid: true,
             });
-            self.soft_state.permits.record_requests(node, now.0, requests.collect(), now);
+            self.orchestrator.permits().record_requests(node, now.0, requests.collect(), now);
         }
-        self.soft_state.mark_all_dirty();
+        self.orchestrator.cluster_changed();
     }
 
     fn run_with_permit_requests(&mut self, ticks: u32) {

@@ -30,7 +30,7 @@ fn mass_failure_delays_rescheduling_once_across_leaders() {
 
     let (mut two_lost, since) = after_losing(2);
     two_lost.mono = two_lost.mono + Duration::from_secs(1);
-    two_lost.soft_state = SoftState::new(two_lost.mono, lost.map(|node| (node, since)).into());
+    two_lost.orchestrator = Orchestrator::new(two_lost.mono, lost.map(|node| (node, since)).into());
     two_lost.reconcile_and_apply();
     assert!(moved(&two_lost));
 }

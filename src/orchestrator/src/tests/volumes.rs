@@ -33,6 +33,8 @@ fn task_starts_only_after_binding_is_committed() {
     let mut harness = Harness::with_spec(3, spec_with(1, with_volume("data", "1"), json!({})));
     harness.reconcile_and_apply();
     assert_eq!(harness.tasks.values().map(|task| task.desired).collect::<Vec<_>>(), [DesiredState::Ready]);
+    // The leader keeps requesting the commitment.
+    harness.mono = harness.plan().wake_at.unwrap();
     assert_eq!(harness.plan().awaited_volumes, BTreeSet::from(["data".to_owned()]));
 }
 

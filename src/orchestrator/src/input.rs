@@ -1,0 +1,98 @@
+//! The cluster state that the orchestrator reads.
+
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::object::FileRef;
+use peer_model::rebalance::{Moves, RebalancePolicy};
+use peer_model::record::RevisionId;
+use peer_model::rollout::Rollout;
+use peer_model::service::Service;
+use peer_model::spec::ServiceSpec;
+use peer_model::task::{Slot, Task, TaskStatus};
+use peer_model::volume::VolumeBinding;
+use peer_scheduler::NodeInfo;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Lookups in the replicated records. The cost of each lookup must be proportional to its result.
+pub trait Records {
+    /// Iterates over all services in id order.
+    fn services(&self) -> Box<dyn Iterator<Item = &Service> + '_>;
+    /// Returns a service, unless it was removed.
+    fn service(&self, id: ServiceId) -> Option<&Service>;
+    /// Returns a service's latest rollout.
+    fn rollout(&self, service: ServiceId) -> Option<&Rollout>;
+    /// Returns the remaining moves of a service's rebalancing.
+    fn moves(&self, service: ServiceId) -> Option<&Moves>;
+    /// Iterates over the tasks that match `filter`, in a deterministic order.
+    fn tasks(&self, filter: TaskFilter) -> Box<dyn Iterator<Item = &Task> + '_>;
+    /// Returns a task.
+    fn task(&self, id: TaskId) -> Option<&Task>;
+    /// Returns the latest status that the task's node has reported.
+    fn status(&self, task: &Task) -> Option<&TaskStatus>;
+    /// Iterates over the bindings of all volumes.
+    fn volumes(&self) -> Box<dyn Iterator<Item = &VolumeBinding> + '_>;
+    /// Returns a volume's binding.
+    fn volume(&self, name: &str) -> Option<&VolumeBinding>;
+    /// Returns whether a secret or config is a template that is rendered separately for each task.
+    fn is_template(&self, file: &FileRef) -> bool;
+}
+
+/// Selects tasks for [`Records::tasks`].
+#[derive(Debug, Clone, Copy)]
+pub enum TaskFilter {
+    /// All tasks, including those of removed services.
+    All,
+    /// The tasks of one service.
+    Service(ServiceId),
+    /// The tasks of one slot.
+    Slot(ServiceId, Slot),
+    /// The tasks that are assigned to one node.
+    Node(NodeId),
+}
+
+/// The parsed spec of each revision. Revisions that are missing from the local store are omitted.
+pub type Specs = BTreeMap<RevisionId, Arc<ServiceSpec>>;
+
+/// The cluster state that [`Orchestrator::reconcile`](crate::Orchestrator::reconcile) reads.
+pub struct ReconcileInput<'a> {
+    /// The services, tasks and volumes.
+    pub records: &'a dyn Records,
+    /// The specs of all services.
+    pub specs: &'a Specs,
+    /// All nodes.
+    pub nodes: &'a BTreeMap<NodeId, NodeInfo>,
+    /// Number of ended tasks to keep per slot.
+    pub history_limit: usize,
+    /// Returns whether a previous leader wrote the task's record.
+    pub is_inherited: Box<dyn Fn(TaskId) -> bool + 'a>,
+    /// Returns whether this leader has seen the current version of a volume's binding committed.
+    pub is_binding_committed: Box<dyn Fn(&str) -> bool + 'a>,
+    /// Returns why a new task with this spec cannot get its addresses, if that is known.
+    pub address_shortage: AddressShortage<'a>,
+    /// When to rebalance services without a request.
+    pub rebalance_policy: RebalancePolicy,
+    /// How long a node must have been ready before tasks are moved to it without a request.
+    pub rebalance_delay: Duration,
+}
+
+/// The type of [`ReconcileInput::address_shortage`].
+pub type AddressShortage<'a> = Box<dyn Fn(&ServiceSpec) -> Option<String> + 'a>;
+
+impl<'a> ReconcileInput<'a> {
+    /// Iterates over a service's tasks, each with its latest status.
+    pub(super) fn tasks_of(&self, service: ServiceId) -> impl Iterator<Item = (&'a Task, Option<&'a TaskStatus>)> {
+        let records = self.records;
+        records.tasks(TaskFilter::Service(service)).map(move |task| (task, records.status(task)))
+    }
+
+    /// Returns the rollout of the service's current revision. Any other rollout is obsolete.
+    pub(super) fn current_rollout(&self, service: &Service) -> Option<&'a Rollout> {
+        self.records.rollout(service.id).filter(|rollout| rollout.to == service.current)
+    }
+
+    /// Returns the remaining moves of a service's rebalancing, if there are any.
+    pub(super) fn moves(&self, service: ServiceId) -> Option<&'a Moves> {
+        self.records.moves(service).filter(|moves| !moves.is_empty())
+    }
+}
