@@ -167,6 +167,15 @@ enum Command {
     },
     /// Model-check the lease protocol: explore every order of events within a bound
     Model(netsim::model_check::cli::Cli),
+    /// Deploy, update, drain and remove services on three cores, as a workload for a profiler
+    Lifecycle {
+        /// Number of services
+        #[arg(long, default_value_t = 1)]
+        services: usize,
+        /// Number of replicas of each service
+        #[arg(long, default_value_t = 1_000)]
+        replicas: usize,
+    },
     /// Benchmark large simulated clusters and print a table
     Scale {
         /// Cluster sizes, each optionally with its own rows, for example 100,3000:idle+update
@@ -313,6 +322,7 @@ fn main() -> Result<()> {
             }
             exit_if_failed(netsim::model_check::cli::run(&model)?)
         }
+        Command::Lifecycle { services, replicas } => Ok(scale::lifecycle::run(services, replicas)?),
         Command::Scale { nodes, rows, seed, hours, crashes, leader_crashes, losses, json } => {
             run_scale_benchmark(&nodes, &scale::Options { seed, rows, hours, crashes, leader_crashes, losses }, json)
         }

@@ -5,5 +5,6 @@
 #[path = "../../../tests/conformance/mod.rs"]
 mod conformance;
 mod drivers;
+mod linearity;
 mod model;
 mod simulator;

@@ -2,6 +2,7 @@
 //! results.
 
 pub mod cluster;
+pub mod lifecycle;
 mod scheduler_bench;
 
 use super::plan::MAX_NODES;

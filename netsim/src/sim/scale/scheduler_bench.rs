@@ -39,11 +39,11 @@ struct BenchNode {
     now: u64,
 }
 
-fn clock_at(us: u64) -> Now {
+pub(super) fn clock_at(us: u64) -> Now {
     Now { mono: MonoTime(us), wall: WallTime(1_767_225_600_000 + us / 1_000) }
 }
 
-fn id(n: usize) -> NodeId {
+pub(super) fn id(n: usize) -> NodeId {
     NodeId::from_u128(0x5eed_0000 + ((n as u128) << 64))
 }
 
@@ -51,7 +51,7 @@ fn addr(n: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 7_373))
 }
 
-fn boot_config(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
+pub(super) fn boot_config(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
     let join_secret = if members.is_none() { "secret".to_owned() } else { String::new() };
     let first = FirstBoot {
         members,
@@ -75,11 +75,11 @@ fn boot_config(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
     }
 }
 
-fn member_entry(n: usize) -> MemberEntry {
+pub(super) fn member_entry(n: usize) -> MemberEntry {
     MemberEntry { node: id(n), addr: addr(n), generation: 1, incarnation: 0, state: MemberState::Alive }
 }
 
-fn engine_info() -> EngineInfo {
+pub(super) fn engine_info() -> EngineInfo {
     EngineInfo {
         version: "28.2".into(),
         os: "linux".into(),
