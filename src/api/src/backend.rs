@@ -4,20 +4,22 @@
 //! can use a fake agent.
 
 use crate::agent_handle::AgentHandle;
+use crate::filters::Filters;
+use crate::{handlers, render};
 use futures_util::future::BoxFuture;
-use peer_core::Core;
 use peer_core::io::{Reply, Request, RequestError};
 use peer_core::view::{
     ClusterView, NetworkStatusView, NetworkView, NodeView, ObjectView, RebalanceError, RevisionView, ServiceView,
     TaskView, VolumeView,
 };
-use peer_model::ids::{NodeId, ObjectId, ServiceId};
+use peer_core::{Core, Query};
+use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{Ipv4Net, OverlayAttachment};
 use peer_model::object::ObjectKind;
 use peer_model::rebalance::Moves;
 use peer_model::spec::{Protocol, PublishMode};
 use peer_network::table::Address;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
@@ -49,6 +51,51 @@ impl SnapshotScope {
     pub const VOLUMES: Self = Self { volumes: true, ..Self::NODES };
     /// Everything.
     pub const ALL: Self = Self { services: true, tasks: true, nodes: true, networks: true, volumes: true };
+}
+
+/// Narrows the lists of a [`Snapshot`], so that its cost depends on the response and not on the
+/// size of the cluster.
+///
+/// A snapshot contains every object that a reference can mean. The caller resolves the reference.
+/// With any selection but [`Selection::All`], the networks are those that the listed services and
+/// tasks use, and there are no volumes and no pending changes.
+#[derive(Debug, Clone)]
+pub enum Selection {
+    /// All objects.
+    All,
+    /// The services with these ids, names or id prefixes, and their tasks.
+    Services(Vec<String>),
+    /// The services that pass the filters of `GET /services`, and their tasks.
+    FilteredServices(Filters),
+    /// The nodes with these ids, hostnames or id prefixes, and their tasks.
+    Nodes(Vec<String>),
+    /// The tasks with this id, name or id prefix, and their services.
+    Task(String),
+    /// These tasks and their services.
+    Tasks(BTreeSet<TaskId>),
+}
+
+impl Selection {
+    /// Selects the service with this id, name or id prefix.
+    pub fn service(reference: impl ToString) -> Self {
+        Self::Services(vec![reference.to_string()])
+    }
+
+    /// Selects the node with this id, hostname or id prefix.
+    pub fn node(reference: &str) -> Self {
+        Self::Nodes(vec![reference.to_owned()])
+    }
+}
+
+/// Returns the tasks that an id, a name or an id prefix can refer to.
+fn find_tasks(query: Query<'_>, reference: &str) -> Vec<TaskView> {
+    // A name ends with the id.
+    let id = reference.rsplit('.').next().unwrap_or(reference);
+    let exact = query.tasks_by_id(id.parse().ok());
+    if !exact.is_empty() {
+        return exact;
+    }
+    query.tasks_by_id(query.filter_tasks(|task, status| render::task::has_row_with_prefix(task, status, id)))
 }
 
 /// This node's view of the cluster at one instant.
@@ -91,6 +138,42 @@ impl Snapshot {
         };
         snapshot.nodes.retain(|node| !node.spec.removed);
         snapshot
+    }
+
+    /// Like [`Snapshot::capture`], but copies only the selected objects.
+    pub fn capture_selection(core: &Core, scope: SnapshotScope, selection: Selection) -> Self {
+        let query = core.query();
+        let (mut services, mut nodes, mut tasks) = (BTreeSet::new(), None, Vec::new());
+        match selection {
+            Selection::All => return Self::capture(core, scope),
+            Selection::Services(references) => services.extend(references.iter().flat_map(|r| query.find_services(r))),
+            Selection::FilteredServices(filters) => {
+                services
+                    .extend(query.filter_services(|service, spec| handlers::service::matches(&filters, service, spec)));
+            }
+            Selection::Nodes(references) => {
+                nodes = Some(references.iter().flat_map(|r| query.find_nodes(r)).collect::<BTreeSet<_>>());
+            }
+            Selection::Task(reference) => tasks = find_tasks(query, &reference),
+            Selection::Tasks(ids) => tasks = query.tasks_by_id(ids),
+        }
+        if scope.tasks && tasks.is_empty() {
+            let of_services = services.iter().flat_map(|service| query.task_ids_of(*service));
+            let on_nodes = nodes.iter().flatten().flat_map(|node| query.task_ids_on(*node));
+            tasks = query.tasks_by_id(of_services.chain(on_nodes).collect::<BTreeSet<_>>());
+        }
+        services.extend(tasks.iter().map(|view| view.task.service));
+        let services = services.into_iter().filter(|_| scope.services);
+        let services: Vec<_> = services.filter_map(|id| query.service(id)).collect();
+        let nodes = scope.nodes.then(|| nodes.map_or_else(|| query.nodes(), |ids| query.nodes_by_id(ids)));
+        let networks = if scope.networks { query.networks_of(&services, &tasks) } else { Vec::new() };
+        Self {
+            services,
+            tasks,
+            nodes: nodes.unwrap_or_default(),
+            networks,
+            ..Self::capture(core, SnapshotScope::CLUSTER)
+        }
     }
 
     /// Returns the node with this id.
@@ -142,7 +225,11 @@ pub type RebalancePlan = Vec<Result<Moves, RebalanceError>>;
 /// The agent operations that the handlers use. Every method fails once the agent has stopped.
 pub trait Backend: Send + Sync + 'static {
     /// Returns a snapshot with the lists selected by `scope`.
-    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
+    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
+        self.select(scope, Selection::All)
+    }
+    /// Returns a snapshot whose lists contain at least the selected objects.
+    fn select(&self, scope: SnapshotScope, selection: Selection) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
     /// Returns the retained revisions of a service, oldest first.
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
     /// Plans the rebalancing of these services.
@@ -161,9 +248,11 @@ pub trait Backend: Send + Sync + 'static {
 }
 
 impl Backend for AgentHandle {
-    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
+    fn select(&self, scope: SnapshotScope, selection: Selection) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
         let agent_warnings = self.condition().warnings();
-        Box::pin(self.query(move |core| Snapshot { agent_warnings, ..Snapshot::capture(core, scope) }))
+        Box::pin(
+            self.query(move |core| Snapshot { agent_warnings, ..Snapshot::capture_selection(core, scope, selection) }),
+        )
     }
 
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Parsed filters: the set of values for each key. A key without values matches everything.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct Filters(BTreeMap<String, BTreeSet<String>>);
 
 #[derive(Deserialize)]

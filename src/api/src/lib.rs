@@ -48,7 +48,7 @@ use crate::logs::LogSource;
 use crate::network_probe::Routers;
 use crate::volumes::{NameLocks, VolumeNodes};
 use backend::Backend;
-pub use backend::{Snapshot, SnapshotScope};
+pub use backend::{Selection, Snapshot, SnapshotScope};
 pub use mode_switch::ModeSwitch;
 use passthrough::EngineProxy;
 use peer_engine::Bridges;

@@ -643,7 +643,7 @@ impl Core {
             }
             Key::Revision(service, revision) => {
                 leader.schedule_plan([service]);
-                specs.load(service, revision, store, outbox);
+                specs.revision_changed(service, revision, store, outbox);
                 // The revision contains the service's aliases and the options for its ports.
                 routes.service_changed(service);
                 local.revision_changed(revision, store, specs, outbox, now);

@@ -7,7 +7,7 @@ use crate::node_stats::PeerReachability;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use peer_api::logs::{LogItem, LogLine, LogRequest, merge};
-use peer_api::{ApiError, ApiResult, Snapshot, SnapshotScope, ok};
+use peer_api::{ApiError, ApiResult, Selection, Snapshot, SnapshotScope, ok};
 use peer_model::ids::{NodeId, ServiceId};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -69,7 +69,9 @@ pub async fn logs(
     Path(service): Path<ServiceId>,
 ) -> ApiResult {
     dashboard.authorizer.require_token(&headers)?;
-    let snapshot = dashboard.agent.query(|core| Snapshot::capture(core, SnapshotScope::ALL)).await?;
+    let selection = Selection::service(service);
+    let snapshot =
+        dashboard.agent.query(|core| Snapshot::capture_selection(core, SnapshotScope::ALL, selection)).await?;
     if !snapshot.services.iter().any(|view| view.service.id == service) {
         return Err(ApiError::not_found(format!("service {service} not found")));
     }

@@ -7,14 +7,14 @@ use crate::address_use::{self, AddressUse};
 use crate::node_stats::Usage;
 use peer_api::Snapshot;
 use peer_core::view::{NetworkView, NodeView, ServiceView, TaskView, VolumeView};
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::network::{Addresses, NetworkSupport};
 use peer_model::node::{EngineState, Liveness};
 use peer_model::spec::{Mode, Order, PortGroup, PublishMode};
 use peer_model::task::Slot;
 use peer_model::time::WallTime;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// CPU usage is rounded to this many millicores, so that small fluctuations produce no diff.
 const CPU_STEP: u64 = 100;
@@ -41,9 +41,26 @@ impl DashboardSnapshot {
             entries.insert(format!("network/{}", view.object.public_id()), network(view, addresses));
         }
         entries.extend(snapshot.volumes.iter().map(|v| (format!("volume/{}", v.binding.name), volume(v))));
-        entries.extend(snapshot.services.iter().map(|s| (format!("service/{}", s.service.public_id()), service(s))));
-        entries.extend(snapshot.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))));
+        entries.extend(services_and_tasks(snapshot));
         Self(entries)
+    }
+
+    /// Builds the entries of the `changed` tasks and their services. A task that is not in
+    /// `snapshot` was removed, and its entry is `null`.
+    pub fn of_tasks(changed: &BTreeSet<TaskId>, snapshot: &Snapshot) -> Self {
+        let mut entries: BTreeMap<_, _> = changed.iter().map(|id| (format!("task/{id}"), Value::Null)).collect();
+        entries.extend(services_and_tasks(snapshot));
+        Self(entries)
+    }
+
+    /// Replaces entries, and removes those that are `null` in `update`. Returns the entries that
+    /// made a difference.
+    pub fn apply(&mut self, mut update: DashboardSnapshot) -> DashboardSnapshot {
+        update.0.retain(|key, value| match value {
+            Value::Null => self.0.remove(key).is_some(),
+            _ => self.0.insert(key.clone(), value.clone()).as_ref() != Some(&*value),
+        });
+        update
     }
 
     /// Returns the entries that are new or changed since `older`, and `null` for each removed
@@ -53,6 +70,11 @@ impl DashboardSnapshot {
         let removed = older.0.keys().filter(|key| !self.0.contains_key(*key)).map(|key| (key.clone(), Value::Null));
         DashboardSnapshot(changed.map(|(key, value)| (key.clone(), value.clone())).chain(removed).collect())
     }
+}
+
+fn services_and_tasks(snapshot: &Snapshot) -> impl Iterator<Item = (String, Value)> {
+    let services = snapshot.services.iter().map(|s| (format!("service/{}", s.service.public_id()), service(s)));
+    services.chain(snapshot.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))))
 }
 
 fn cluster(snapshot: &Snapshot) -> Value {
@@ -243,6 +265,9 @@ mod tests {
         let newer = snapshot(&[("c", json!(1)), ("t/1", json!("same")), ("t/2", json!("new")), ("t/4", json!(4))]);
         let expected = snapshot(&[("t/2", json!("new")), ("t/3", Value::Null), ("t/4", json!(4))]);
         assert_eq!(newer.diff(&older), expected);
+        let (mut updated, mut update) = (older.clone(), expected.clone());
+        update.0.extend(snapshot(&[("t/1", json!("same")), ("t/5", Value::Null)]).0);
+        assert_eq!((updated.apply(update), &updated), (expected, &newer));
         assert_eq!(newer.diff(&newer), DashboardSnapshot::default());
         assert_eq!(newer.diff(&DashboardSnapshot::default()), newer);
     }

@@ -13,7 +13,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use futures_util::stream::{self, Stream, StreamExt};
 use peer_api::agent_handle::AgentHandle;
 use peer_api::events::{EventBatch, EventLog};
-use peer_api::{ApiError, ApiResult, Snapshot, SnapshotScope};
+use peer_api::{ApiError, ApiResult, Selection, Snapshot, SnapshotScope};
 use peer_core::io::RequestError;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// 10% of a CPU in large clusters.
 const PAUSE_FACTOR: u32 = 9;
 /// Number of polls after which the snapshot is always rebuilt. This detects changes that
-/// [`peer_core::Core::change_count`] does not count.
+/// [`peer_core::Core::change_count`] does not count, and updates the totals that depend on all tasks.
 const FULL_REFRESH_POLLS: u32 = 20;
 /// Interval between requests for each node's CPU and memory usage.
 const USAGE_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -134,17 +134,34 @@ impl Broadcaster {
         let last = state.change_count.filter(|_| state.polls < FULL_REFRESH_POLLS);
         let query = move |core: &peer_core::Core| {
             let change_count = core.change_count();
-            (Some(change_count) != last).then(|| (change_count, Snapshot::capture(core, SnapshotScope::ALL)))
+            if Some(change_count) == last {
+                return None;
+            }
+            let tasks = last.and_then(|last| core.query().tasks_changed_since(last));
+            let snapshot = match tasks.clone() {
+                Some(tasks) => {
+                    let scope = SnapshotScope { services: true, tasks: true, ..SnapshotScope::CLUSTER };
+                    Snapshot::capture_selection(core, scope, Selection::Tasks(tasks))
+                }
+                None => Snapshot::capture(core, SnapshotScope::ALL),
+            };
+            Some((change_count, tasks, snapshot))
         };
-        let Some((change_count, snapshot)) = self.agent.query(query).await? else { return Ok(()) };
-        let usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let current = DashboardSnapshot::build(&snapshot, &usage);
-        let delta = current.diff(&state.snapshot);
+        let Some((change_count, tasks, snapshot)) = self.agent.query(query).await? else { return Ok(()) };
+        state.change_count = Some(change_count);
+        let delta = if let Some(tasks) = tasks {
+            state.snapshot.apply(DashboardSnapshot::of_tasks(&tasks, &snapshot))
+        } else {
+            let current =
+                DashboardSnapshot::build(&snapshot, &self.usage.lock().unwrap_or_else(PoisonError::into_inner));
+            let delta = current.diff(&state.snapshot);
+            (state.polls, state.snapshot) = (0, current);
+            delta
+        };
         if !delta.0.is_empty() {
             // There may be no subscribers yet.
             let _ = self.changes.send(to_json(&delta));
         }
-        *state = PollState { change_count: Some(change_count), polls: 0, snapshot: current };
         Ok(())
     }
 

@@ -37,12 +37,13 @@ use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
 use peer_model::lineage::{Lineage, WriteId};
-use peer_model::network::Subnet;
+use peer_model::network::{NodeBlocks, Subnet};
 use peer_model::object::{Object, ObjectKind};
 use peer_model::rebalance::Rebalance;
 use peer_model::record::{Hlc, Key, LogId, Record, RevisionId, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
+use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{Slot, Task, TaskStatus};
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::volume::VolumeBinding;
@@ -371,6 +372,17 @@ impl Store {
         }
     }
 
+    /// Iterates over the services that publish a port, in id order. A service that publishes it in
+    /// both modes is listed with [`PublishMode::Ingress`].
+    pub fn services_on_port(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = (&Service, PublishMode)> {
+        self.records.services_on_port(protocol, port)
+    }
+
+    /// Returns the number of pairs of a port and a service that publishes it.
+    pub fn published_port_count(&self) -> usize {
+        self.records.port_count()
+    }
+
     /// Iterates over the revisions of `service`, oldest first.
     pub fn revisions(&self, service: ServiceId) -> impl Iterator<Item = &Revision> {
         let revision_key = |hlc, author| Key::Revision(service, RevisionId { hlc, author });
@@ -478,6 +490,12 @@ impl Store {
     /// Iterates over all [`Value::VirtualIps`], [`Value::NodeBlocks`] and [`Value::Attachments`].
     pub fn address_values(&self) -> impl Iterator<Item = &Value> {
         self.records.values(KeyKind::Addresses)
+    }
+
+    /// Iterates over the address blocks of all nodes.
+    pub fn all_node_blocks(&self) -> impl Iterator<Item = &NodeBlocks> {
+        let all = Key::NodeBlocks(NodeId::from_u128(0))..=Key::NodeBlocks(NodeId::from_u128(u128::MAX));
+        self.records.values_in(all).filter_map(|v| if let Value::NodeBlocks(b) = v { Some(b) } else { None })
     }
 
     /// Iterates over the bindings of all volumes, sorted by name.

@@ -1,7 +1,7 @@
 //! In-memory index of the current version of each key.
 //!
-//! It makes three operations cheap: looking up one key, iterating over the values of one kind, and
-//! finding the tasks of a service, a slot or a node.
+//! It makes these operations cheap: looking up one key, iterating over the values of one kind,
+//! finding the tasks of a service, a slot or a node, and finding the services that publish a port.
 //! Tombstones are kept for a day and can far outnumber the values, so they are indexed separately.
 //! The caller decides which version of a key wins.
 //!
@@ -12,6 +12,8 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, Record, Value};
+use peer_model::service::Service;
+use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{Slot, Task};
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -64,6 +66,7 @@ pub(super) struct RecordIndex {
     tombstones: OrderedRecords,
     tasks_by_slot: BTreeMap<(ServiceId, Slot, TaskId), Arc<Record>>,
     tasks_by_node: BTreeMap<(Option<NodeId>, TaskId), Arc<Record>>,
+    ports: BTreeMap<(Protocol, u16, ServiceId), PublishMode>,
 }
 
 const FIRST_TASK: TaskId = TaskId::from_u128(0);
@@ -71,6 +74,10 @@ const LAST_TASK: TaskId = TaskId::from_u128(u128::MAX);
 
 fn task_of(record: &Arc<Record>) -> Option<&Task> {
     if let Some(Value::Task(task)) = &record.value { Some(task) } else { None }
+}
+
+fn service_of(record: &Record) -> Option<&Service> {
+    if let Some(Value::Service(service)) = &record.value { Some(service) } else { None }
 }
 
 impl RecordIndex {
@@ -84,6 +91,7 @@ impl RecordIndex {
             tombstones: OrderedRecords::new(),
             tasks_by_slot: BTreeMap::new(),
             tasks_by_node: BTreeMap::new(),
+            ports: BTreeMap::new(),
         }
     }
 
@@ -138,6 +146,17 @@ impl RecordIndex {
         self.tasks_by_node.range((node, FIRST_TASK)..=(node, LAST_TASK)).filter_map(|(_, record)| task_of(record))
     }
 
+    /// Iterates over the services that publish a port, in id order.
+    pub fn services_on_port(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = (&Service, PublishMode)> {
+        let keys = (protocol, port, ServiceId::from_u128(0))..=(protocol, port, ServiceId::from_u128(u128::MAX));
+        self.ports.range(keys).filter_map(|((.., id), mode)| Some((service_of(self.get(&Key::Service(*id))?)?, *mode)))
+    }
+
+    /// Returns the number of pairs of a port and a service that publishes it.
+    pub fn port_count(&self) -> usize {
+        self.ports.len()
+    }
+
     /// Iterates over the tombstones in key order.
     pub fn tombstones(&self) -> impl Iterator<Item = &Record> {
         self.tombstones.values().map(Arc::as_ref)
@@ -146,8 +165,14 @@ impl RecordIndex {
     /// Inserts `record` and returns the version that it replaces.
     pub fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
         self.ordered_index_for(&record).insert(record.key.clone(), record.clone());
-        if matches!(record.key, Key::Task(_)) {
-            self.unindex_task(&record.key);
+        self.unindex(&record.key);
+        if let Some(service) = service_of(&record) {
+            for port in &service.ports {
+                let mode = self.ports.entry((port.protocol, port.published, service.id)).or_insert(port.mode);
+                if port.mode == PublishMode::Ingress {
+                    *mode = port.mode;
+                }
+            }
         }
         if let Some(task) = task_of(&record) {
             self.tasks_by_slot.insert((task.service, task.slot, task.id), record.clone());
@@ -170,15 +195,23 @@ impl RecordIndex {
 
     /// Removes and returns the record of `key`, without leaving a tombstone.
     pub fn remove(&mut self, key: &Key) -> Option<Arc<Record>> {
-        self.unindex_task(key);
+        self.unindex(key);
         let (old, _) = self.by_key.find_entry(self.hasher.hash_one(key), |record| record.key == *key).ok()?.remove();
         self.ordered_index_for(&old).remove(key)
     }
 
-    fn unindex_task(&mut self, key: &Key) {
-        if let Some(&Task { id, service, slot, node, .. }) = self.get(key).and_then(task_of) {
+    /// Removes the current version of `key` from the indexes of tasks and ports.
+    fn unindex(&mut self, key: &Key) {
+        if !matches!(key, Key::Task(_) | Key::Service(_)) {
+            return;
+        }
+        let Some(old) = self.get(key).cloned() else { return };
+        if let Some(&Task { id, service, slot, node, .. }) = task_of(&old) {
             self.tasks_by_slot.remove(&(service, slot, id));
             self.tasks_by_node.remove(&(node, id));
+        }
+        if let Some(service) = service_of(&old) {
+            service.ports.iter().for_each(|port| _ = self.ports.remove(&(port.protocol, port.published, service.id)));
         }
     }
 

@@ -3,7 +3,7 @@
 //! Log lines from all nodes are merged into Docker's multiplexed stream. An unreachable node
 //! produces one error line and does not affect the other nodes' lines.
 
-use crate::backend::{Backend, Snapshot, SnapshotScope};
+use crate::backend::{Backend, Selection, Snapshot, SnapshotScope};
 use crate::handlers::service::invalid_parameter;
 use crate::logs::{LogItem, LogRequest, LogSource, LogStream, merge};
 use crate::render::task::{TaskRow, rows};
@@ -50,7 +50,7 @@ impl LogTarget {
 
 /// Handles `GET /services/ID/logs`.
 pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.backend.select(SnapshotScope::ALL, Selection::service(reference)).await?;
     let service = lookup::service(&snapshot, reference)?;
     let tty = service.spec.task.container.tty;
     stream_logs(api, LogTarget::Service(service.service.public_id()), snapshot.clone(), tty, call)
@@ -58,7 +58,7 @@ pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> A
 
 /// Handles `GET /tasks/ID/logs`.
 pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let snapshot = api.backend.select(SnapshotScope::ALL, Selection::Task(reference.to_owned())).await?;
     let (task, tty) = {
         let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
         let row = lookup::find(
@@ -223,7 +223,11 @@ impl LogReader {
     /// Opens streams for new tasks and recovered nodes. Returns `None` if the service or task is
     /// gone, or the agent has stopped.
     async fn poll_tasks(&mut self) -> Option<Vec<LogStream>> {
-        let snapshot = self.backend.snapshot(SnapshotScope::ALL).await.ok()?;
+        let selection = match self.target {
+            LogTarget::Service(id) => Selection::service(id),
+            LogTarget::Task(id) => Selection::Tasks([id].into()),
+        };
+        let snapshot = self.backend.select(SnapshotScope::ALL, selection).await.ok()?;
         let exists = match self.target {
             LogTarget::Service(id) => snapshot.services.iter().any(|view| view.service.public_id() == id),
             LogTarget::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),

@@ -1,6 +1,6 @@
 //! Handlers for `/nodes`.
 
-use crate::backend::SnapshotScope;
+use crate::backend::{Selection, SnapshotScope};
 use crate::filters::Filters;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult, FAILED_PRECONDITION};
@@ -45,7 +45,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
 
 /// Handles `GET /nodes/ID`.
 pub async fn inspect(api: &Api, node: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let snapshot = api.backend.select(SnapshotScope::NODES, Selection::node(node)).await?;
     response::ok(&render::node::node(lookup::node(&snapshot, node)?, &api.deps.ca))
 }
 
@@ -53,7 +53,7 @@ pub async fn inspect(api: &Api, node: &str) -> ApiResult {
 pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let spec: UpdateBody = request::json(&call.body)?;
-    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
+    let snapshot = api.backend.select(SnapshotScope::NODES, Selection::node(node)).await?;
     let node = lookup::node(&snapshot, node)?;
     match NodeRole::from(spec.role.to_ascii_lowercase().as_str()) {
         NodeRole::Manager => {}

@@ -1,6 +1,6 @@
 //! Handlers for `/peer`: operations that Docker's API does not have.
 
-use crate::backend::SnapshotScope;
+use crate::backend::{Selection, SnapshotScope};
 use crate::render::spec::spec;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
@@ -57,7 +57,7 @@ pub async fn mesh(api: &Api) -> ApiResult {
 
 /// Returns the retained revisions of a service, oldest first.
 pub async fn history(api: &Api, service: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
+    let snapshot = api.backend.select(SnapshotScope::SERVICES, Selection::service(service)).await?;
     let id = lookup::service(&snapshot, service)?.service.id;
     let render_revision = |view: &RevisionView| Revision {
         number: view.revision.id.number(),
@@ -77,7 +77,7 @@ pub async fn history(api: &Api, service: &str) -> ApiResult {
 /// revision.
 pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
+    let snapshot = api.backend.select(SnapshotScope::SERVICES, Selection::service(service)).await?;
     let view = lookup::service(&snapshot, service)?;
     let id = view.service.id;
     let to = match query.text("to") {

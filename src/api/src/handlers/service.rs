@@ -1,6 +1,6 @@
 //! Handlers for `/services`.
 
-use crate::backend::{Snapshot, SnapshotScope};
+use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::filters::Filters;
 use crate::render::network::NetworkIndex;
 use crate::request::ParsedRequest;
@@ -9,9 +9,9 @@ use crate::{Api, handlers::network, lookup, render};
 use axum::http::StatusCode;
 use peer_api_types::{ErrorCode, Warning};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
-use peer_core::view::ServiceView;
 use peer_identity::random;
-use peer_model::spec::{CanonicalSpec, SpecError, SwarmError};
+use peer_model::service::Service;
+use peer_model::spec::{CanonicalSpec, ServiceSpec, SpecError, SwarmError};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
@@ -19,29 +19,30 @@ const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     let filters = Filters::from_query(query, FILTERS)?;
-    let snapshot = snapshot(api).await?;
-    let matching = snapshot.services.iter().filter(|view| matches(&filters, view));
+    let snapshot = api.backend.select(SnapshotScope::SERVICES, Selection::FilteredServices(filters.clone())).await?;
+    let matching = snapshot.services.iter().filter(|view| matches(&filters, &view.service, &view.spec));
     let (status, defaults) = (query.flag("status"), query.flag("insertDefaults"));
     let networks = NetworkIndex::new(&snapshot.networks);
     response::ok(&matching.map(|view| render::service::service(view, &networks, status, defaults)).collect::<Vec<_>>())
 }
 
-fn matches(filters: &Filters, view: &ServiceView) -> bool {
-    filters.has_prefix("id", &view.service.public_id().to_string())
-        && filters.has_prefix("name", &view.service.name)
-        && filters.matches_labels("label", &view.spec.labels)
-        && filters.values("mode").is_none_or(|modes| modes.contains(view.spec.mode.as_str()))
+/// Returns true if a service passes the filters of `GET /services`.
+pub fn matches(filters: &Filters, service: &Service, spec: &ServiceSpec) -> bool {
+    filters.any("id", |prefix| service.public_id().to_string().starts_with(prefix))
+        && filters.has_prefix("name", &service.name)
+        && filters.matches_labels("label", &spec.labels)
+        && filters.values("mode").is_none_or(|modes| modes.contains(spec.mode.as_str()))
         && filters.equals("runtime", "container")
 }
 
-async fn snapshot(api: &Api) -> Result<Snapshot, ApiError> {
-    Ok(api.backend.snapshot(SnapshotScope::SERVICES).await?)
+async fn snapshot(api: &Api, service: &str) -> Result<Snapshot, ApiError> {
+    Ok(api.backend.select(SnapshotScope::SERVICES, Selection::service(service)).await?)
 }
 
 /// Handles `GET /services/ID`.
 pub async fn inspect(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    let snapshot = snapshot(api).await?;
+    let snapshot = snapshot(api, service).await?;
     let view = lookup::service(&snapshot, service)?;
     let networks = NetworkIndex::new(&snapshot.networks);
     response::ok(&render::service::service(view, &networks, query.flag("status"), query.flag("insertDefaults")))
@@ -113,7 +114,7 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
     if auth.is_none() && !matches!(query.text("registryAuthFrom"), None | Some("spec" | "previous-spec")) {
         return Err(invalid_parameter("unsupported registryAuthFrom value: expected spec or previous-spec"));
     }
-    let snapshot = snapshot(api).await?;
+    let snapshot = snapshot(api, service).await?;
     let view = lookup::service(&snapshot, service)?;
     let (id, version) = (view.service.id, Some(query.version("service", view.index)?));
     let (request, warnings) = if rollback {
@@ -135,7 +136,7 @@ pub fn invalid_parameter(message: impl Into<String>) -> ApiError {
 
 /// Handles `DELETE /services/ID`.
 pub async fn remove(api: &Api, service: &str) -> ApiResult {
-    let snapshot = snapshot(api).await?;
+    let snapshot = snapshot(api, service).await?;
     let id = lookup::service(&snapshot, service)?.service.id;
     response::updated(api.backend.request(CoreRequest::RemoveService { id }).await?)
 }

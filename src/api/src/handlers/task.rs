@@ -1,6 +1,6 @@
 //! Handlers for `/tasks`.
 
-use crate::backend::{Snapshot, SnapshotScope};
+use crate::backend::{Selection, Snapshot, SnapshotScope};
 use crate::filters::Filters;
 use crate::handlers::service::invalid_parameter;
 use crate::render::network::NetworkIndex;
@@ -28,7 +28,7 @@ pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
         let known = states.join(", ");
         return Err(invalid_parameter(format!("Invalid desired-state filter: '{value}' (expected one of: {known})")));
     }
-    let snapshot = api.backend.snapshot(required_scope(&filters)).await?;
+    let snapshot = api.backend.select(required_scope(&filters), selection(&filters)).await?;
     let services = services(&filters, &snapshot)?;
     let nodes = nodes(&filters, &snapshot)?;
     let no_labels = BTreeMap::new();
@@ -83,6 +83,13 @@ fn required_scope(filters: &Filters) -> SnapshotScope {
     SnapshotScope { tasks: true, services: filters.values("service").is_some(), nodes, networks: true, volumes: false }
 }
 
+/// Returns the objects that can pass the filters.
+fn selection(filters: &Filters) -> Selection {
+    let references = |key| filters.values(key).map(|values| values.iter().cloned().collect());
+    let by_node = || references("node").map(Selection::Nodes);
+    references("service").map(Selection::Services).or_else(by_node).unwrap_or(Selection::All)
+}
+
 fn matches(filters: &Filters, row: &TaskRow<'_>) -> bool {
     filters.equals("desired-state", row.desired().as_str())
         && filters.has_prefix("id", &row.id.to_string())
@@ -111,7 +118,8 @@ fn nodes(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<NodeI
 
 /// Handles `GET /tasks/ID`.
 pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
-    let snapshot = api.backend.snapshot(SnapshotScope { tasks: true, ..SnapshotScope::NETWORKS }).await?;
+    let scope = SnapshotScope { tasks: true, ..SnapshotScope::NETWORKS };
+    let snapshot = api.backend.select(scope, Selection::Task(reference.to_owned())).await?;
     let rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
     let row =
         lookup::find(&rows, ResourceKind::Task, reference, |row| row.id.to_string(), |row| row.name() == reference)?;

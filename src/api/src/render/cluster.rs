@@ -167,7 +167,7 @@ pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterSt
         },
         services: snapshot.services.len(),
         tasks: snapshot.tasks.len(),
-        tasks_here: cluster.local_tasks.len(),
+        tasks_here: snapshot.tasks.iter().filter(|view| is_local(view)).count(),
         tasks_running: snapshot.tasks.iter().filter(|view| view.is_running()).count(),
         tasks_running_here: snapshot.tasks.iter().filter(|view| is_local(view) && view.is_running()).count(),
         tasks_ended: snapshot.tasks.iter().filter(|view| has_ended(view)).count(),

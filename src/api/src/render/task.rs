@@ -50,6 +50,12 @@ pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
     rows
 }
 
+/// Returns true if the id of one of the task's rows starts with `prefix`.
+pub fn has_row_with_prefix(task: TaskId, status: Option<&peer_model::task::TaskStatus>, prefix: &str) -> bool {
+    let past = status.iter().flat_map(|status| &status.past_attempts).map(|past| past_id(task, past.attempt));
+    past.chain([task]).any(|id| id.to_string().starts_with(prefix))
+}
+
 /// Derives the id of a past attempt: FNV-1a over the task id and the attempt number.
 fn past_id(task: TaskId, attempt: u32) -> TaskId {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;

@@ -1,7 +1,7 @@
 //! Fake agent that applies each request immediately, in memory.
 
 use super::views;
-use crate::backend::{Backend, Snapshot, SnapshotScope};
+use crate::backend::{Backend, Selection, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
 use peer_core::io::{Reply, Request, RequestError, ResourceKind, WriteReceipt};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
@@ -204,7 +204,7 @@ fn converge_tasks(state: &mut Snapshot, view: &ServiceView) {
 }
 
 impl Backend for FakeAgent {
-    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
+    fn select(&self, scope: SnapshotScope, _: Selection) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
         let mut snapshot = self.state.lock().unwrap().clone();
         // Clear the lists that were not requested, so that a handler cannot rely on them.
         if !scope.services {

@@ -263,7 +263,6 @@ pub fn snapshot() -> Snapshot {
         disk_error: None,
         conflicts: Vec::new(),
         rejected_records: 0,
-        local_tasks: vec![tasks[0].task.id],
     };
     let network_status = NetworkStatusView {
         ingress: ObjectId::ingress(CLUSTER),

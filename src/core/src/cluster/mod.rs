@@ -52,6 +52,12 @@ impl ClusterState {
         self.members.me()
     }
 
+    /// Returns true if the node has a record and has not been removed.
+    pub fn is_member(&self, node: NodeId) -> bool {
+        let has_record = self.store.description(node).is_some() || self.store.get(&Key::NodeSpec(node)).is_some();
+        has_record && !self.members.is_removed(node)
+    }
+
     /// Returns true if a majority of the voters is alive or suspect.
     pub fn has_quorum(&self) -> bool {
         self.members.has_quorum(self.lease.voter_set())

@@ -7,13 +7,15 @@ use peer_model::record::RevisionId;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
 use peer_model::task::Task;
 use peer_store::Store;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The parsed spec of each revision. A spec is loaded as soon as its record arrives.
 #[derive(Default)]
 pub struct SpecCache {
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
+    /// The revisions that were deleted since the last [`SpecCache::prune`].
+    deleted: Vec<(ServiceId, RevisionId)>,
 }
 
 impl SpecCache {
@@ -51,6 +53,15 @@ impl SpecCache {
         }
     }
 
+    /// Loads the spec of a new revision, or marks that of a deleted one for [`SpecCache::prune`].
+    pub fn revision_changed(&mut self, service: ServiceId, id: RevisionId, store: &Store, outbox: &mut Outbox) {
+        if store.revision(service, id).is_some() {
+            self.load(service, id, store, outbox);
+        } else {
+            self.deleted.push((service, id));
+        }
+    }
+
     /// Returns the volumes that a task claims. See [`ServiceSpec::volume_claims`].
     pub fn claims(&self, task: &Task, store: &Store) -> Vec<VolumeClaim> {
         let Some(spec) = self.get(task.revision).filter(|spec| !spec.task.container.mounts.is_empty()) else {
@@ -63,7 +74,10 @@ impl SpecCache {
     /// Drops the specs whose revisions were deleted. The specs of a removed service stay until its
     /// revisions are deleted, because its tasks reserve resources until they have stopped.
     pub fn prune(&mut self, store: &Store) {
-        let known: BTreeSet<RevisionId> = store.all_revisions().map(|(_, revision)| revision).collect();
-        self.specs.retain(|id, _| known.contains(id));
+        for (service, id) in std::mem::take(&mut self.deleted) {
+            if store.revision(service, id).is_none() {
+                self.specs.remove(&id);
+            }
+        }
     }
 }

@@ -3,9 +3,13 @@
 use super::recorder::EventRecorder;
 use super::{ClusterEvent, StartTime};
 use crate::cluster::ClusterState;
-use peer_model::ids::NodeId;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::{Key, Term};
 use peer_model::time::{MonoTime, Now, WallTime};
+use std::collections::{BTreeSet, VecDeque};
+
+/// The number of changes of tasks that are remembered.
+const MAX_RECENT_TASKS: usize = 2_048;
 
 /// Tracks the changes of records, liveness and the lease in this generation.
 pub struct ChangeTracker {
@@ -13,6 +17,9 @@ pub struct ChangeTracker {
     count: u64,
     /// The value of `count` at the last call of [`ChangeTracker::take_activity`].
     reported_count: u64,
+    /// The task of each of the latest changes, back to the last change of anything else. Empty
+    /// unless event recording is enabled.
+    recent_tasks: VecDeque<TaskId>,
     /// `None` unless event recording is enabled.
     recorder: Option<EventRecorder>,
 }
@@ -20,7 +27,7 @@ pub struct ChangeTracker {
 impl ChangeTracker {
     /// Creates the tracker of a generation that starts at the given time.
     pub fn new(started: WallTime) -> Self {
-        Self { started, count: 0, reported_count: 0, recorder: None }
+        Self { started, count: 0, reported_count: 0, recent_tasks: VecDeque::new(), recorder: None }
     }
 
     /// Returns when this generation started.
@@ -41,14 +48,25 @@ impl ChangeTracker {
     /// Counts a change of a record.
     pub fn record_changed(&mut self, key: &Key) {
         self.count += 1;
-        if let Some(recorder) = &mut self.recorder {
-            recorder.mark_key_changed(key);
+        let Some(recorder) = &mut self.recorder else { return };
+        recorder.mark_key_changed(key);
+        let (Key::Task(task) | Key::TaskStatus(task)) = key else { return self.recent_tasks.clear() };
+        if self.recent_tasks.len() == MAX_RECENT_TASKS {
+            self.recent_tasks.pop_front();
         }
+        self.recent_tasks.push_back(*task);
+    }
+
+    /// Returns the tasks that have changed since the count was `count`, if nothing else has.
+    pub fn tasks_changed_since(&self, count: u64) -> Option<BTreeSet<TaskId>> {
+        let changes = usize::try_from(self.count.checked_sub(count)?).ok()?;
+        Some(self.recent_tasks.range(self.recent_tasks.len().checked_sub(changes)?..).copied().collect())
     }
 
     /// Counts a change of a node's liveness.
     pub fn liveness_changed(&mut self, node: NodeId) {
         self.count += 1;
+        self.recent_tasks.clear();
         if let Some(recorder) = &mut self.recorder {
             recorder.mark_node_changed(node);
         }
@@ -57,6 +75,7 @@ impl ChangeTracker {
     /// Counts a change of the lease or the voter set.
     pub fn lease_changed(&mut self) {
         self.count += 1;
+        self.recent_tasks.clear();
     }
 
     /// Starts recording events. `cluster` is the state as of `observed_at`.

@@ -9,8 +9,8 @@ use crate::outbox::Outbox;
 use crate::planning::{node_infos, reconcile_input};
 use crate::routing::Routes;
 use peer_model::engine::OpId;
-use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::network::{INGRESS_NETWORK, NetworkSupport, NodeBlocks, OverlayAttachment};
+use peer_model::ids::{ID_TEXT_LEN, NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::network::{INGRESS_NETWORK, NetworkSupport, OverlayAttachment};
 use peer_model::node::{EngineState, Liveness};
 use peer_model::object::{Object, ObjectKind};
 use peer_model::rebalance::Moves;
@@ -62,24 +62,42 @@ impl TaskCounts {
     }
 }
 
+/// Returns true if `text` can be the start of an id, but is not a whole id.
+fn is_id_prefix(text: &str) -> bool {
+    (1..ID_TEXT_LEN).contains(&text.len()) && text.bytes().all(|c| c.is_ascii_digit() || c.is_ascii_lowercase())
+}
+
 impl<'a> Query<'a> {
     /// Returns all services whose effective revision has arrived.
     pub fn services(&self) -> Vec<ServiceView> {
-        let mut counts: BTreeMap<ServiceId, TaskCounts> = BTreeMap::new();
-        for task in self.cluster.store.tasks() {
-            self.count_task(counts.entry(task.service).or_default(), task);
-        }
-        let view = |s: &Service| self.service_view(s, counts.get(&s.id).unwrap_or(&TaskCounts::default()));
-        self.cluster.store.services().filter_map(view).collect()
+        self.cluster.store.services().filter_map(|service| self.service(service.id)).collect()
     }
 
     /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
     pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
+        let service = self.cluster.store.service(id)?;
         let mut counts = TaskCounts::default();
-        for task in self.cluster.store.tasks().filter(|t| t.service == id) {
-            self.count_task(&mut counts, task);
+        self.cluster.store.tasks_of(id).for_each(|task| self.count_task(&mut counts, task));
+        self.service_view(service, &counts)
+    }
+
+    /// Returns the ids of the services that satisfy `matches`, given their effective spec.
+    pub fn filter_services(&self, matches: impl Fn(&Service, &ServiceSpec) -> bool) -> Vec<ServiceId> {
+        let ClusterState { store, specs, .. } = self.cluster;
+        let is_match = |s: &&Service| specs.get(store.effective_revision(s)).is_some_and(|spec| matches(s, spec));
+        store.services().filter(is_match).map(|service| service.id).collect()
+    }
+
+    /// Returns the ids of the services that an id, a name or an id prefix can refer to. The result
+    /// can include the id of a removed service, whose tasks may still exist.
+    pub fn find_services(&self, reference: &str) -> Vec<ServiceId> {
+        let (store, by_name) = (&self.cluster.store, ServiceId::from_name(self.cluster.id, reference));
+        let mut ids: Vec<ServiceId> = reference.parse().into_iter().chain([by_name]).collect();
+        if store.service(by_name).is_none() && is_id_prefix(reference) {
+            let has_prefix = |service: &&Service| service.public_id().to_string().starts_with(reference);
+            ids.extend(store.services().filter(has_prefix).map(|service| service.id));
         }
-        self.service_view(self.cluster.store.service(id)?, &counts)
+        ids
     }
 
     fn count_task(&self, counts: &mut TaskCounts, task: &Task) {
@@ -148,6 +166,9 @@ impl<'a> Query<'a> {
             tasks: Vec::new(),
         };
         let mut views: BTreeMap<&str, VolumeView> = store.volumes().map(|b| (b.name.as_str(), view(b))).collect();
+        if views.is_empty() {
+            return Vec::new();
+        }
         for task in store.tasks().filter(|task| !task.is_finished(store.status_of(task))) {
             for claim in specs.claims(task, store) {
                 let Some(view) = views.get_mut(claim.name.as_str()) else { continue };
@@ -291,22 +312,54 @@ impl<'a> Query<'a> {
             let task_spec = self.cluster.specs.get(task.revision);
             task.revision == from || task_spec.is_some_and(|task_spec| !from_spec.needs_replacement(task_spec))
         };
-        let mut live_tasks = self.cluster.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
+        let mut live_tasks = self.cluster.store.tasks_of(service.id).filter(|t| t.desired.is_live());
         live_tasks.any(|task| self.is_task_running(task) && same(task)).then_some(from)
     }
 
     /// Returns all tasks in the cluster, including finished ones.
     pub fn tasks(&self) -> Vec<TaskView> {
-        let effective: BTreeMap<ServiceId, RevisionId> =
-            self.cluster.store.services().map(|s| (s.id, self.cluster.store.effective_revision(s))).collect();
+        self.task_views(self.cluster.store.tasks())
+    }
+
+    /// Returns those of the tasks that exist.
+    pub fn tasks_by_id(&self, ids: impl IntoIterator<Item = TaskId>) -> Vec<TaskView> {
+        self.task_views(ids.into_iter().filter_map(|id| self.cluster.store.task(id)))
+    }
+
+    /// Returns the ids of a service's tasks.
+    pub fn task_ids_of(&self, service: ServiceId) -> impl Iterator<Item = TaskId> + use<'a> {
+        self.cluster.store.tasks_of(service).map(|task| task.id)
+    }
+
+    /// Returns the ids of the tasks that are assigned to a node.
+    pub fn task_ids_on(&self, node: NodeId) -> impl Iterator<Item = TaskId> + use<'a> {
+        self.cluster.store.tasks_on(node).map(|task| task.id)
+    }
+
+    /// Returns the ids of the tasks that satisfy `matches`. Visits all tasks, but copies none.
+    pub fn filter_tasks(&self, matches: impl Fn(TaskId, Option<&TaskStatus>) -> bool) -> Vec<TaskId> {
+        let store = &self.cluster.store;
+        store.tasks().filter(|task| matches(task.id, store.status_of(task))).map(|task| task.id).collect()
+    }
+
+    /// Returns the tasks that have changed since [`crate::Core::change_count`] returned `count`.
+    /// Returns `None` if anything else has changed too, or if the changes are too many.
+    pub fn tasks_changed_since(&self, count: u64) -> Option<BTreeSet<TaskId>> {
+        self.changes.tasks_changed_since(count)
+    }
+
+    fn task_views(&self, tasks: impl Iterator<Item = &'a Task>) -> Vec<TaskView> {
+        let store = &self.cluster.store;
         // A spec can be large, so copy it once for each revision and not for each task.
-        let mut texts: BTreeMap<(ServiceId, RevisionId), Option<Arc<str>>> = BTreeMap::new();
+        let mut revisions = BTreeMap::new();
         let view = |task: &Task| {
-            let copy = || self.cluster.store.revision(task.service, task.revision).map(|r| r.spec_json.as_str().into());
-            let spec_json = texts.entry((task.service, task.revision)).or_insert_with(copy).clone();
-            self.task_view(task, effective.get(&task.service).copied(), spec_json)
+            let (effective, spec_json) = revisions.entry((task.service, task.revision)).or_insert_with(|| {
+                let text = store.revision(task.service, task.revision).map(|r| Arc::<str>::from(r.spec_json.as_str()));
+                (store.service(task.service).map(|service| store.effective_revision(service)), text)
+            });
+            self.task_view(task, *effective, spec_json.clone())
         };
-        self.cluster.store.tasks().map(view).collect()
+        tasks.map(view).collect()
     }
 
     fn task_view(&self, task: &Task, effective: Option<RevisionId>, spec_json: Option<Arc<str>>) -> TaskView {
@@ -396,27 +449,44 @@ impl<'a> Query<'a> {
 
     /// Returns all cluster networks. The ingress network comes first, unless it was removed.
     pub fn networks(&self) -> Vec<NetworkView> {
-        let (store, input) = (&self.cluster.store, self.cluster.allocator_input());
+        self.network_views(self.cluster.store.objects(ObjectKind::Network))
+    }
+
+    /// Returns the ingress network and the networks that these services and tasks use.
+    pub fn networks_of(&self, services: &[ServiceView], tasks: &[TaskView]) -> Vec<NetworkView> {
+        let store = &self.cluster.store;
+        let resolver = Resolver::new(self.cluster.id, store);
+        let task_specs: BTreeMap<_, _> =
+            tasks.iter().filter_map(|t| Some((t.task.revision, t.spec.as_ref()?))).collect();
+        let specs = services.iter().map(|view| &view.spec).chain(task_specs.into_values());
+        let named = specs.flat_map(|spec| &spec.task.container.networks).map(|network| resolver.network_id(network));
+        let addresses = services.iter().map(|view| &view.virtual_ips).chain(tasks.iter().map(|t| &t.task.addresses));
+        let ids: BTreeSet<ObjectId> = addresses.flat_map(|addresses| addresses.keys().copied()).chain(named).collect();
+        self.network_views(ids.into_iter().filter_map(|id| store.object(ObjectKind::Network, id)))
+    }
+
+    fn network_views(&self, networks: impl Iterator<Item = &'a Object>) -> Vec<NetworkView> {
+        let (store, ingress_id) = (&self.cluster.store, ObjectId::ingress(self.cluster.id));
         let subnet_of = |object: &Object| {
-            let is_current = |created| object.id == input.ingress || created == object.created;
+            let is_current = |created| object.id == ingress_id || created == object.created;
             store.subnet(object.id).filter(|subnet| is_current(subnet.network_created)).cloned()
         };
-        let errors = std::cell::LazyCell::new(|| SubnetPlan::new(&input).errors);
+        let errors = std::cell::LazyCell::new(|| SubnetPlan::new(&self.cluster.allocator_input()).errors);
+        let blocks: Vec<_> = store.all_node_blocks().collect();
         let view = |object: &Object| {
             let subnet = subnet_of(object);
-            let block = |(node, record): (&NodeId, &&NodeBlocks)| Some((*node, (*record.blocks.get(&object.id)?)?));
             NetworkView {
                 object: object.clone(),
                 index: store.index(&Key::Object(object.kind, object.id)).unwrap_or_default(),
                 subnet_error: subnet.is_none().then(|| errors.get(&object.id).map(ToString::to_string)).flatten(),
                 subnet,
-                blocks: input.blocks.iter().filter_map(block).collect(),
-                is_ingress: object.id == input.ingress,
+                blocks: blocks.iter().filter_map(|b| Some((b.node, (*b.blocks.get(&object.id)?)?))).collect(),
+                is_ingress: object.id == ingress_id,
             }
         };
         let created = self.created();
         let built_in = Object {
-            id: input.ingress,
+            id: ingress_id,
             kind: ObjectKind::Network,
             name: INGRESS_NETWORK.to_owned(),
             labels: BTreeMap::new(),
@@ -426,7 +496,7 @@ impl<'a> Query<'a> {
             updated: created,
         };
         let ingress = (!store.is_ingress_removed()).then(|| store.custom_ingress().unwrap_or(&built_in));
-        ingress.into_iter().chain(store.objects(ObjectKind::Network)).map(view).collect()
+        ingress.map(&view).into_iter().chain(networks.map(&view)).collect()
     }
 
     fn created(&self) -> WallTime {
@@ -464,6 +534,23 @@ impl<'a> Query<'a> {
 
     /// Returns all nodes that have not been removed.
     pub fn nodes(&self) -> Vec<NodeView> {
+        self.nodes_by_id(self.cluster.store.nodes())
+    }
+
+    /// Returns the ids of the nodes that an id, a hostname, an id prefix or `self` can refer to. The
+    /// result can include the id of a removed node, whose tasks may still exist.
+    pub fn find_nodes(&self, reference: &str) -> Vec<NodeId> {
+        let store = &self.cluster.store;
+        let is_match = |node: &NodeId| {
+            (reference == "self" && *node == self.cluster.me())
+                || store.description(*node).is_some_and(|description| description.hostname == reference)
+                || (is_id_prefix(reference) && node.to_string().starts_with(reference))
+        };
+        store.nodes().into_iter().filter(is_match).chain(reference.parse()).collect()
+    }
+
+    /// Returns those of the nodes that exist and have not been removed.
+    pub fn nodes_by_id(&self, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeView> {
         let liveness_by_node = self.cluster.members.liveness();
         let leader = self.cluster.leader(self.now.mono).map(|(node, _)| node);
         let last_seen: BTreeMap<NodeId, WallTime> = self
@@ -485,12 +572,12 @@ impl<'a> Query<'a> {
             is_leader: leader == Some(id),
             is_voter: self.cluster.lease.voter_set().voters.contains(&id),
         };
-        self.cluster.store.nodes().into_iter().filter(|n| !self.cluster.members.is_removed(*n)).map(view).collect()
+        ids.into_iter().filter(|node| self.cluster.is_member(*node)).map(view).collect()
     }
 
     /// Returns a node, or `None` if it is unknown or removed.
     pub fn node(&self, id: NodeId) -> Option<NodeView> {
-        self.nodes().into_iter().find(|n| n.id == id)
+        self.nodes_by_id([id]).pop()
     }
 
     /// Returns the encoded removal record of each other node that was removed from the cluster.
@@ -577,7 +664,6 @@ impl<'a> Query<'a> {
             disk_error: self.outbox.disk_error().map(str::to_owned),
             conflicts: self.cluster.conflicts.messages(self.now.mono),
             rejected_records: self.cluster.store.rejected_count(),
-            local_tasks: self.cluster.store.tasks_on(self.cluster.me()).map(|t| t.id).collect(),
         }
     }
 

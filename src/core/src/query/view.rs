@@ -263,8 +263,6 @@ pub struct ClusterView {
     pub conflicts: Vec<String>,
     /// The number of received records that the store has rejected.
     pub rejected_records: u64,
-    /// The tasks assigned to the local node.
-    pub local_tasks: Vec<TaskId>,
 }
 
 /// The replication progress of a write that a majority of the voters has not acknowledged. Displays

@@ -90,8 +90,7 @@ pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), Req
 
 /// Checks that the node is a member of the cluster.
 pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), RequestError> {
-    let known = cluster.store.nodes().contains(&id) && !cluster.members.is_removed(id);
-    if known { Ok(()) } else { Err(RequestError::not_found(ResourceKind::Node, id)) }
+    if cluster.is_member(id) { Ok(()) } else { Err(RequestError::not_found(ResourceKind::Node, id)) }
 }
 
 /// Validates a new join secret.

@@ -7,7 +7,7 @@ use peer_model::limits::MAX_CLUSTER_PORTS;
 use peer_model::service::Service;
 use peer_model::spec::{self, PublishMode, PublishedPort, ServiceSpec};
 use peer_store::Store;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The range from which published ports are assigned automatically. It is the same as Swarm's.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -21,7 +21,7 @@ pub fn assign_ports(
     store: &Store,
     members: &Members,
 ) -> Result<Vec<PublishedPort>, RequestError> {
-    let others = || store.services().filter(|s| s.id != id);
+    let others_on = |protocol, number| store.services_on_port(protocol, number).filter(|(other, _)| other.id != id);
     let mut ports = requested.to_vec();
     if ports.is_empty() {
         return Ok(ports);
@@ -42,19 +42,13 @@ pub fn assign_ports(
     // Skip ports that the service already has. If another node assigned the same port
     // concurrently, the service must remain updatable.
     let already_published: BTreeSet<_> = previous.iter().map(|p| (p.protocol, p.published, p.mode)).collect();
-    let mut taken: BTreeMap<(spec::Protocol, u16), (&Service, PublishMode)> = BTreeMap::new();
-    for (service, port) in others().flat_map(|service| service.ports.iter().map(move |port| (service, port))) {
-        let user = taken.entry((port.protocol, port.published)).or_insert((service, port.mode));
-        if user.1 == PublishMode::Host && port.mode == PublishMode::Ingress {
-            *user = (service, port.mode);
-        }
-    }
     for port in
         ports.iter().filter(|p| p.published != 0 && !already_published.contains(&(p.protocol, p.published, p.mode)))
     {
         // Two services may both use a port in host mode. The scheduler keeps them on different
         // nodes.
-        if let Some(&(other, mode)) = taken.get(&(port.protocol, port.published))
+        let users = others_on(port.protocol, port.published);
+        if let Some((other, mode)) = users.min_by_key(|(_, mode)| *mode != PublishMode::Ingress)
             && (mode == PublishMode::Ingress || port.mode == PublishMode::Ingress)
         {
             return Err(RequestError::PortInUse {
@@ -70,7 +64,7 @@ pub fn assign_ports(
     for port in ports.iter_mut().filter(|p| p.mode == PublishMode::Ingress && p.published == 0) {
         let same = |p: &&PublishedPort| p.mode == port.mode && p.protocol == port.protocol && p.target == port.target;
         let before = previous.iter().find(same).map(|p| p.published);
-        let free = |n: &u16| !taken.contains_key(&(port.protocol, *n)) && !chosen.contains(&(port.protocol, *n));
+        let free = |n: &u16| others_on(port.protocol, *n).next().is_none() && !chosen.contains(&(port.protocol, *n));
         let number = before.into_iter().chain(DYNAMIC_PORTS).find(free);
         port.published = number.ok_or(RequestError::NoFreePort)?;
         chosen.insert((port.protocol, port.published));
@@ -92,7 +86,7 @@ pub fn check_cluster_ports(
     };
     let count_of = |service: &Service| specs.get(service.current).map_or(0, |spec| count(spec, &service.ports));
     let own = count(spec, ports);
-    if own <= store.service(id).map_or(0, count_of) {
+    if own <= store.service(id).map_or(0, count_of) || own + store.published_port_count() <= MAX_CLUSTER_PORTS {
         return Ok(());
     }
     let total = own + store.services().filter(|service| service.id != id).map(count_of).sum::<usize>();

@@ -252,7 +252,7 @@ impl<'a> ServiceValidator<'a> {
         for service in services {
             let mut revisions = BTreeSet::from([self.store.effective_revision(&service)]);
             if object.kind == ObjectKind::Network {
-                let live_tasks = self.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
+                let live_tasks = self.store.tasks_of(service.id).filter(|t| t.desired.is_live());
                 revisions.extend(live_tasks.map(|t| t.revision).chain([service.current]));
                 // A failing rollout would return to this revision.
                 let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current);

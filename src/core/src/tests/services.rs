@@ -244,3 +244,34 @@ fn scaling_service_with_bound_volume_to_two_replicas_warns() {
         assert_eq!(accepted.warnings.len(), warnings, "{replicas} replicas: {:?}", accepted.warnings);
     }
 }
+
+#[test]
+fn service_lookup_returns_only_candidates() {
+    let mut node = SingleNode::new_leader();
+    let web = node.publish("web", "9901/tcp/host").unwrap().id;
+    node.publish("db", "9902/tcp/host").unwrap();
+    let query = node.core.query();
+    let found = |reference: &str| -> Vec<String> {
+        query.find_services(reference).into_iter().filter_map(|id| Some(query.service(id)?.service.name)).collect()
+    };
+    for reference in ["web", &web, &web[..12]] {
+        assert_eq!(found(reference), ["web"], "{reference}");
+    }
+    assert!(found("my_web").is_empty());
+}
+
+#[test]
+fn changed_tasks_are_listed_until_another_record_changes() {
+    let mut node = SingleNode::new_leader();
+    node.core.enable_event_recording(node.now());
+    let start = node.core.change_count();
+    node.create(1);
+    node.advance(Duration::from_secs(1));
+    assert_eq!(node.core.query().tasks_changed_since(start), None);
+    let (before, task) = (node.core.change_count(), node.core.query().tasks()[0].task.id);
+    node.core.changes.record_changed(&Key::TaskStatus(task));
+    assert_eq!(node.core.query().tasks_changed_since(before), Some([task].into()));
+    assert_eq!(node.core.query().tasks_changed_since(before + 1), Some([].into()));
+    node.core.changes.liveness_changed(ME);
+    assert_eq!(node.core.query().tasks_changed_since(before), None);
+}
