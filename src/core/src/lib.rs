@@ -616,7 +616,7 @@ impl Core {
             // An automatic rollback changes the service's aliases.
             Key::Rollout(service) | Key::VirtualIps(service) => routes.service_names_changed(service),
             Key::Revision(service, revision) => {
-                specs.load(service, revision, store, outbox);
+                specs.revision_changed(service, revision, store, outbox);
                 // The revision contains the service's aliases and the options for its ports.
                 routes.service_changed(service);
             }
