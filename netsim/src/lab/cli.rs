@@ -8,10 +8,11 @@ use super::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use super::load::{self, Load, LoadConfig, Mode};
 use super::mesh_bench::{self, MeshBenchConfig};
 use super::network_bench;
+use super::scale::{self, Benchmark, ScaleConfig};
 use super::swarm_bench::{self, SwarmBenchConfig};
 use super::{Lab, LabConfig, address, image};
 use anyhow::{Context, Result, ensure};
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -155,6 +156,9 @@ pub enum LabCommand {
         #[arg(long)]
         json: Option<PathBuf>,
     },
+    /// Measure many real agents on loopback with the built-in engine (needs neither root nor
+    /// Docker)
+    Scale(ScaleArgs),
     /// Send load to a published port of the running lab, and classify failed requests
     Load {
         /// Nodes to send requests to (default: all)
@@ -312,6 +316,44 @@ pub enum LabCommand {
     },
 }
 
+/// Arguments of `lab scale`.
+#[derive(Debug, clap::Args)]
+pub struct ScaleArgs {
+    /// Benchmarks to run (default: all; crash includes idle)
+    #[arg(value_enum)]
+    benchmarks: Vec<Benchmark>,
+    /// Sizes of the updated service
+    #[arg(long, value_delimiter = ',', default_value = "250,500,1000,4000,10000")]
+    tasks: Vec<usize>,
+    /// Numbers of tasks on the drained node
+    #[arg(long, value_delimiter = ',', default_value = "1000")]
+    drained_tasks: Vec<usize>,
+    /// Numbers of small services
+    #[arg(long, value_delimiter = ',', default_value = "2000")]
+    services: Vec<usize>,
+    /// Cluster sizes for idle and crash
+    #[arg(long, value_delimiter = ',', default_value = "5,25,50,100,250", value_parser = RangedU64ValueParser::<usize>::new().range(3..=1_000))]
+    nodes: Vec<usize>,
+    /// Seconds for which a new cluster settles, and for which it is then measured
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
+    idle: u64,
+    /// Seconds after which a row is reported as not finished
+    #[arg(long, default_value_t = 200)]
+    time_limit: u64,
+    /// Do not compare the results with the simulator's
+    #[arg(long)]
+    no_simulation: bool,
+    /// Path of the peer binary (default: next to this program)
+    #[arg(long, env = "PEER_BIN")]
+    peer: Option<PathBuf>,
+    /// Keep the agents' logs in this directory
+    #[arg(long)]
+    logs: Option<PathBuf>,
+    /// Also write the results to this JSON file
+    #[arg(long)]
+    json: Option<PathBuf>,
+}
+
 /// An orchestrator to compare peer with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Competitor {
@@ -336,6 +378,7 @@ impl LabCommand {
             LabCommand::Load { nodes, .. } => nodes.clone(),
             LabCommand::Up { .. }
             | LabCommand::Bench { .. }
+            | LabCommand::Scale(_)
             | LabCommand::Chaos { .. }
             | LabCommand::Faults { .. }
             | LabCommand::Scenarios { .. }
@@ -378,8 +421,36 @@ fn dir_arg(dir: &Path) -> String {
     if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) }
 }
 
+/// Runs the scale benchmark. Its directory is beside `dir`, so that a lab can exist at the same
+/// time.
+fn run_scale(dir: &Path, args: ScaleArgs) -> Result<()> {
+    let report = scale::run(&ScaleConfig {
+        dir: format!("{}-scale-{}", dir.display(), std::process::id()).into(),
+        peer: std::path::absolute(peer_binary(args.peer)?)?,
+        benchmarks: if args.benchmarks.is_empty() { Benchmark::value_variants().to_vec() } else { args.benchmarks },
+        tasks: args.tasks,
+        drained_tasks: args.drained_tasks,
+        services: args.services,
+        nodes: args.nodes,
+        idle: Duration::from_secs(args.idle),
+        time_limit: Duration::from_secs(args.time_limit),
+        simulate: !args.no_simulation,
+        logs: args.logs,
+    });
+    print!("{}", report.markdown());
+    if let Some(path) = args.json {
+        let text = serde_json::to_string_pretty(&report)? + "\n";
+        std::fs::write(&path, text).with_context(|| path.display().to_string())?;
+    }
+    ensure!(report.unfinished() == 0, "{} rows were not finished", report.unfinished());
+    Ok(())
+}
+
 /// Runs a `lab` command.
 pub fn run(Cli { dir, command }: Cli) -> Result<()> {
+    if let LabCommand::Scale(args) = command {
+        return run_scale(&dir, args);
+    }
     if let LabCommand::Chaos { nodes, minutes, seed, peer, out } = command {
         let (peer, duration) = (peer_binary(peer)?, Duration::from_secs(60 * minutes));
         let outcome = chaos::run(&ChaosConfig { dir, peer, nodes, duration, seed, artifacts_dir: out })?;
@@ -507,6 +578,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
     match command {
         LabCommand::Up { .. }
         | LabCommand::Bench { .. }
+        | LabCommand::Scale(_)
         | LabCommand::Chaos { .. }
         | LabCommand::Faults { .. }
         | LabCommand::Scenarios { .. }

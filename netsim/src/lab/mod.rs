@@ -31,6 +31,7 @@ mod mesh_bench;
 mod network;
 mod network_bench;
 mod process;
+pub mod scale;
 mod state;
 pub mod swarm_bench;
 mod teardown;

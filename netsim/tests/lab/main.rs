@@ -17,6 +17,7 @@ mod faults;
 mod lifecycle;
 mod mesh;
 mod network;
+mod scale;
 mod security;
 mod setup_teardown;
 mod support;

@@ -10,6 +10,8 @@ mod orchestrator;
 mod report;
 mod steps;
 
+pub(super) use cluster::service_spec;
+
 use super::bench::CpuStopwatch;
 use super::process::{sh_ok, shell};
 use super::{Lab, LabConfig};

@@ -263,6 +263,17 @@ impl BenchCluster {
         self.take_down_count()
     }
 
+    /// Makes every event take `cost_ms` on every node for `secs` seconds, and then lets the nodes
+    /// catch up. Returns how often a node was marked down.
+    pub fn measure_overload(&mut self, cost_ms: u64, secs: u64) -> usize {
+        let until = self.world.ctx.now + secs * SECOND;
+        for node in self.world.cluster.nodes.iter_mut() {
+            // Nodes with equal costs would run in lockstep.
+            (node.slow_until, node.slow_cost_us) = (until, self.rng.between(cost_ms * 750, cost_ms * 1_250));
+        }
+        self.measure_false_positives(secs + 30)
+    }
+
     /// Pauses random nodes one at a time. Returns the number of pauses in which the node was marked
     /// down, the number of times another node was marked down, and the times from the end of each
     /// pause until every node saw all others alive.

@@ -29,7 +29,7 @@ pub struct Options {
 
 /// The names of all rows.
 pub const ROWS: &[&str] =
-    &["idle", "update", "detect", "false-positives", "stalls", "partition", "failover", "schedule"];
+    &["idle", "update", "detect", "false-positives", "stalls", "overload", "partition", "failover", "schedule"];
 
 /// A cluster size to measure, written as `1000`, or with its own rows as `3000:idle+update`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +68,40 @@ pub struct Measurement {
     pub text: String,
 }
 
+/// The simulator's figures for the quantities that `lab scale` measures on real agents.
+#[derive(Debug, Clone)]
+pub struct Estimate {
+    /// Seconds from a simultaneous join until every node considers all others alive.
+    pub form_secs: f64,
+    /// Memory of one core, including its simulated disk.
+    pub memory_mib: f64,
+    /// Message bytes that an idle node sends per second.
+    pub idle_bytes_per_sec: f64,
+    /// Times from a crash until another node marks the node as down.
+    pub detection: Durations,
+}
+
+/// Simulates a cluster without packet loss: a simultaneous join, an idle period and `crashes`
+/// crashes.
+pub fn estimate(nodes: usize, crashes: usize) -> Estimate {
+    let baseline = resident_bytes();
+    let (mut cluster, form_secs, _) = BenchCluster::join(nodes, 1);
+    cluster.run(20_000_000);
+    let idle_bytes_per_sec = cluster.measure_idle_traffic(20).bytes;
+    let memory_mib = mib(memory_per_node(&cluster, nodes, baseline));
+    Estimate { form_secs, memory_mib, idle_bytes_per_sec, detection: cluster.measure_crash_detection(crashes).0 }
+}
+
+/// Returns the bytes of memory per node, given the resident memory before the cluster was created.
+fn memory_per_node(cluster: &BenchCluster, nodes: usize, baseline: u64) -> u64 {
+    // The simulated cores share equal records. A real node has its own copy, so add its size.
+    resident_bytes().saturating_sub(baseline) / nodes as u64 + cluster.record_bytes()
+}
+
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / 1_048_576.0
+}
+
 /// Measures the scheduling of 50 tasks per node. `cpu` returns the CPU seconds used by this
 /// process. Returns `None` if a core fails to boot.
 pub fn measure_scheduling(nodes: usize, cpu: fn() -> f64) -> Option<Measurement> {
@@ -98,11 +132,8 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
     if is_selected("idle") {
         record("idle traffic, bytes per node and second", format_idle_traffic(&cluster.measure_idle_traffic(20)));
     }
-    // The simulated cores share equal records. A real node has its own copy, so add its size.
-    let shared = cluster.record_bytes();
-    let own_bytes = resident_bytes().saturating_sub(memory) / nodes as u64;
-    let mib = |bytes: u64| bytes as f64 / 1_048_576.0;
-    let text = format!("{:.2} MiB, of which records about {:.2}", mib(own_bytes + shared), mib(shared));
+    let (total, records) = (memory_per_node(&cluster, nodes, memory), cluster.record_bytes());
+    let text = format!("{:.2} MiB, of which records about {:.2}", mib(total), mib(records));
     record("memory per node, including the simulated disk", text);
     if is_selected("update") {
         let times = cluster.measure_update_propagation(5);
@@ -147,6 +178,12 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
                 format_quantiles(&recovery_times)
             );
             record(&format!("marked down during a {:.1} s pause; recovery p50 / p99 / max", length as f64 / 1e3), text);
+        }
+    }
+    if is_selected("overload") {
+        for cost_ms in [20, 50, 100, 200] {
+            let row = format!("false positives in 60 s if every event takes {cost_ms} ms");
+            record(&row, cluster.measure_overload(cost_ms, 60).to_string());
         }
     }
     if is_selected("failover") {
