@@ -473,7 +473,8 @@ impl Core {
         self.routes.node_changed(node, store);
         self.leader.schedule_full_plan();
         let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
-        if to == Liveness::Alive && !was_up {
+        // Gossip may first report a new or returning member as suspect.
+        if to <= Liveness::Suspect && !was_up {
             self.outbox.notice(Notice::NodeUp(node));
             self.replication.anti_entropy.node_up(node, store, members, &mut self.rng, now.mono);
         } else if to == Liveness::Down {
