@@ -286,7 +286,7 @@ impl EventLoop {
     }
 
     /// Passes an incoming stream to the handler that its first byte selects.
-    fn dispatch_stream(&self, from: NodeId, send: quinn::SendStream, mut recv: quinn::RecvStream) {
+    fn dispatch_stream(&self, from: NodeId, send: peer_transport::SendStream, mut recv: peer_transport::RecvStream) {
         let (mesh, StreamHandlers { logs, node_stats, probes, volumes }) =
             (self.drivers.mesh.clone(), self.drivers.streams.clone());
         tokio::spawn(async move {

@@ -99,7 +99,7 @@ impl ProbeService {
     }
 
     /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
-    pub async fn serve(&self, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
+    pub async fn serve(&self, mut send: peer_transport::SendStream, mut recv: peer_transport::RecvStream) {
         let serving = async {
             let request = timeout(SHORT_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await.ok()?.ok()?;
             let response = match codec::decode(&request, MAX_REQUEST_BYTES).ok()? {

@@ -6,7 +6,7 @@
 use super::copy::{configure_socket, reset_on_close};
 use super::tunnel::{self, CONNECT_TIMEOUT, TUNNEL_TIMEOUT, TunnelKind, TunnelOpener};
 use peer_routing::{Backend, BackendAddress};
-use quinn::{RecvStream, SendStream};
+use peer_transport::{RecvStream, SendStream};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;

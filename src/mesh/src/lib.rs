@@ -66,7 +66,13 @@ pub trait DataPlane: Send + Sync {
     fn await_drained(&self, task: TaskId, deregistered_everywhere: bool);
     /// Serves a tunnel that another node opened to a local replica. The caller has already read the
     /// first byte, which encodes `kind`.
-    fn accept_tunnel(&self, kind: TunnelKind, from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream);
+    fn accept_tunnel(
+        &self,
+        kind: TunnelKind,
+        from: NodeId,
+        send: peer_transport::SendStream,
+        recv: peer_transport::RecvStream,
+    );
     /// Returns the current ports, replicas and counters of this node's data plane.
     fn view(&self) -> MeshView {
         MeshView::default()

@@ -60,7 +60,7 @@ impl DataPlane for KernelDataPlane {
         match *self {}
     }
 
-    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: quinn::SendStream, _: quinn::RecvStream) {
+    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: peer_transport::SendStream, _: peer_transport::RecvStream) {
         match *self {}
     }
 }

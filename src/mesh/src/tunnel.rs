@@ -56,7 +56,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub const TUNNEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The two halves of a bidirectional QUIC stream.
-pub type Streams = (quinn::SendStream, quinn::RecvStream);
+pub type Streams = (peer_transport::SendStream, peer_transport::RecvStream);
 /// The future that [`TunnelOpener::open`] returns.
 pub type TunnelFuture = Pin<Box<dyn Future<Output = io::Result<Streams>> + Send>>;
 

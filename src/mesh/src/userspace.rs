@@ -130,7 +130,13 @@ impl DataPlane for UserspaceDataPlane {
         let _ = self.drains.send(task);
     }
 
-    fn accept_tunnel(&self, kind: TunnelKind, _from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream) {
+    fn accept_tunnel(
+        &self,
+        kind: TunnelKind,
+        _from: NodeId,
+        send: peer_transport::SendStream,
+        recv: peer_transport::RecvStream,
+    ) {
         let Ok(permit) = self.connection_permits.clone().try_acquire_owned() else { return };
         let (routing, stop) = (self.routing.clone(), self.stop.clone());
         tokio::spawn(async move {

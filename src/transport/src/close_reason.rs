@@ -12,8 +12,8 @@ pub const STOPPING: VarInt = VarInt::from_u32(1);
 pub const NO_CERTIFICATE: VarInt = VarInt::from_u32(2);
 /// The remote node was removed from the cluster. It should dial again to get its removal record.
 pub const BANNED: VarInt = VarInt::from_u32(3);
-/// Another link between the two nodes is used instead.
-pub const DUPLICATE_LINK: VarInt = VarInt::from_u32(4);
+/// Both nodes have stopped using the link.
+pub const RETIRED: VarInt = VarInt::from_u32(4);
 /// The remote agent restarted and opened a new link.
 pub const SUPERSEDED: VarInt = VarInt::from_u32(5);
 /// The remote side violated the protocol.
@@ -86,7 +86,7 @@ fn reason_text(code: VarInt) -> &'static str {
         STOPPING => "the agent is stopping",
         NO_CERTIFICATE => "members must present a certificate of this cluster",
         BANNED => "this node was removed from the cluster",
-        DUPLICATE_LINK => "duplicate connection",
+        RETIRED => "the connection is no longer needed",
         SUPERSEDED => "replaced by a newer connection",
         PROTOCOL_VIOLATION => "protocol violation",
         BUSY => "busy, try again",

@@ -2,7 +2,8 @@
 //!
 //! - The sender of a message is identified only by the certificate of its connection.
 //! - Sending is best effort and never blocks. Queues are bounded and drop their oldest messages.
-//! - Links are opened on demand and then kept open.
+//! - Links are opened on demand. An unused link is closed, unless the caller keeps it with
+//!   [`Net::keep_links`]. Such a close loses no message and emits no event.
 //! - Messages are opaque bytes to this crate. They must not be empty.
 //!
 //! `dial` and `accept` create links, `recv` reads from them, and `send` writes to them.
@@ -20,6 +21,7 @@
 //! - **Link**: a connection between two members that has completed mutual TLS authentication and
 //!   the hello exchange. Only links carry messages and tunnels. A link is **live** until either
 //!   side closes it or it times out.
+//! - **Retired**: a link that gets no new messages or tunnels, and is about to be closed.
 //! - **Hello**: the first data that each member sends after the TLS handshake. A hello contains the
 //!   sender's instance id and uptime.
 //! - **Instance id** (`instance`): a random number that the transport chooses at startup, to
@@ -56,10 +58,12 @@ mod send;
 mod state;
 mod timers;
 mod tls;
+mod tunnel;
 
 pub use duplicates::DUPLICATE_REPORT_INTERVAL;
 pub use join_client::{JoinError, JoinOutcome, join};
 pub use tls::TlsError;
+pub use tunnel::{RecvStream, SendStream, TunnelHalf};
 
 use bytes::Bytes;
 use links::OutgoingMessage;
@@ -68,10 +72,10 @@ use peer_identity::random::{self, RandomError};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::message::MemberEntry;
-use quinn::{Endpoint, RecvStream, SendStream};
+use quinn::Endpoint;
 use socket2::{Domain, Protocol, Socket, Type};
 use state::{Credentials, LinkLookup, NetState, NetStateParams};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -93,7 +97,9 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of bytes that are buffered per incoming connection before its handshake starts.
 /// The total limit is eight times this.
 const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
-/// How long a graceful close waits for queued and in-flight messages.
+/// How long a graceful close waits for the dials that queued messages need.
+const DIAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a graceful close then waits for queued and in-flight messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a graceful close then waits for connections and tasks to finish.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -131,8 +137,10 @@ pub struct Timing {
     /// Time limit for transferring one message. If the limit is too short, large messages never
     /// cross slow networks.
     pub message: Duration,
-    /// Idle time after which a duplicate link to a node is closed.
+    /// Idle time after which a duplicate link is retired, and after which a retired link is closed.
     pub linger: Duration,
+    /// Idle time after which a link is retired, unless [`Net::keep_links`] lists its node.
+    pub unused: Duration,
 }
 
 impl Default for Timing {
@@ -143,6 +151,7 @@ impl Default for Timing {
             handshake: Duration::from_secs(3),
             message: Duration::from_secs(30),
             linger: Duration::from_secs(5),
+            unused: Duration::from_secs(20),
         }
     }
 }
@@ -162,7 +171,7 @@ pub enum NetEvent {
         /// The remote node.
         node: NodeId,
     },
-    /// The last link to a node was closed.
+    /// The last link to a node was closed, although it was not retired.
     LinkLost {
         /// The remote node.
         node: NodeId,
@@ -273,7 +282,7 @@ pub struct TunnelError {
     pub reason: String,
 }
 
-/// Handle to the transport. Clones are cheap. Links stay open until [`Net::close`].
+/// Handle to the transport. Clones are cheap. It runs until [`Net::close`].
 #[derive(Clone)]
 pub struct Net {
     state: Arc<NetState>,
@@ -376,6 +385,16 @@ impl Net {
         self.state.close_links(close_reason::ADDRESS_CHANGED);
     }
 
+    /// Sets the nodes whose links stay open while they are unused. Opens no link.
+    pub fn keep_links(&self, nodes: BTreeSet<NodeId>) {
+        self.state.keep_links(nodes);
+    }
+
+    /// Returns the number of links to all nodes.
+    pub fn link_count(&self) -> usize {
+        self.state.all_links().len()
+    }
+
     /// Closes the links to `nodes` and rejects future connections with those nodes. Each node
     /// receives the given removal record when it dials this node. A ban cannot be lifted.
     pub fn ban(&self, nodes: BTreeMap<NodeId, Vec<u8>>) {
@@ -401,7 +420,7 @@ impl Net {
                     }
                     // If the link has just closed, the next iteration skips that link.
                     LinkLookup::Ready(link) => match link.conn.open_bi().await {
-                        Ok(streams) => return Ok(streams),
+                        Ok(streams) => return Ok(tunnel::wrap(streams, link)),
                         Err(e) => tracing::debug!(%to, "failed to open a stream: {}", close_reason::classify(&e)),
                     },
                 }
@@ -445,17 +464,13 @@ impl Net {
         self.state.link(node).map(|link| link.remote_addr())
     }
 
-    /// Waits briefly for pending messages and then closes all connections. Takes at most about one
-    /// second.
+    /// Waits briefly for pending messages and then closes all connections. Takes at most about two
+    /// seconds.
     pub async fn close(&self) {
-        self.state.start_closing();
-        let flushed = async {
-            while !self.state.is_flushed() {
-                sleep(Duration::from_millis(5)).await;
-            }
-        };
         // Messages that are not delivered in time are lost.
-        let _ = timeout(FLUSH_TIMEOUT, flushed).await;
+        poll_until(DIAL_FLUSH_TIMEOUT, || !self.state.awaits_links()).await;
+        self.state.start_closing();
+        poll_until(FLUSH_TIMEOUT, || self.state.is_flushed()).await;
         self.state.endpoint.close(close_reason::STOPPING, b"the agent is stopping");
         self.state.tasks.close();
         let _ = timeout(CLOSE_TIMEOUT, async {
@@ -479,6 +494,16 @@ impl Net {
             }
         }
     }
+}
+
+/// Waits until `is_done` returns true, for at most `time_limit`.
+async fn poll_until(time_limit: Duration, is_done: impl Fn() -> bool) {
+    let polling = async {
+        while !is_done() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let _ = timeout(time_limit, polling).await;
 }
 
 /// Forwards link events to the agent in order, even if the agent's queue is temporarily full.

@@ -4,14 +4,23 @@
 //!
 //! Two nodes that dial each other at the same time get two links. Both links are read. The link
 //! opened by the node with the lower id is preferred for sending. The other link is a duplicate.
-//! The node that opened the duplicate closes it after an idle time of `Timing::linger`.
+//!
+//! A link that is no longer needed is closed in two steps, so that no message is lost:
+//!
+//! 1. The node that opened the link *retires* it. It sends no new message on the link, and sends an
+//!    empty datagram once per second.
+//! 2. The other node receives that datagram and retires the link too. It closes the link once the
+//!    link has been idle for `Timing::linger`. All its messages are acknowledged by then.
+//!
+//! A message for a node without another link causes a new dial.
 
+use super::Timing;
 use super::close_reason::ConnectFailure;
 use super::duplicates::Instance;
 use bytes::Bytes;
 use peer_model::ids::NodeId;
 use quinn::Connection;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -46,11 +55,9 @@ pub struct Link {
     pub instance: Instance,
     /// A local id that increases in order of creation.
     pub id: u64,
-    /// Set once the link has carried a tunnel. The tunnel may still be open, so the link is never
-    /// closed as a duplicate.
-    pub has_tunnels: AtomicBool,
-    /// Number of messages that are being read or written.
-    pub active_streams: AtomicUsize,
+    /// Number of messages that are being read or written, plus the number of open tunnels.
+    active_streams: AtomicUsize,
+    retired: AtomicBool,
     /// True while a probe of the peer's port is in progress.
     pub probing: AtomicBool,
     last_used: Mutex<Instant>,
@@ -65,7 +72,7 @@ impl Link {
             opened_by,
             instance,
             id,
-            has_tunnels: AtomicBool::new(false),
+            retired: AtomicBool::new(false),
             active_streams: AtomicUsize::new(0),
             probing: AtomicBool::new(false),
             last_used: Mutex::new(Instant::now()),
@@ -82,17 +89,61 @@ impl Link {
         *self.last_used.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    fn is_idle_for(&self, linger: Duration) -> bool {
-        !self.has_tunnels.load(Ordering::Relaxed)
-            && self.active_streams.load(Ordering::Relaxed) == 0
-            && self.last_used.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= linger
+    /// Returns the number of messages in transit plus the number of open tunnels.
+    pub fn active_streams(&self) -> usize {
+        self.active_streams.load(Ordering::Acquire)
+    }
+
+    /// Stops using the link for new messages and tunnels.
+    pub fn retire(&self) {
+        if !self.retired.swap(true, Ordering::Relaxed) {
+            self.touch();
+        }
+    }
+
+    /// Returns true if the link only finishes its open streams and is then closed.
+    pub fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the link has had no message and no open tunnel for `duration`.
+    pub fn is_idle_for(&self, duration: Duration) -> bool {
+        self.active_streams() == 0
+            && self.last_used.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= duration
     }
 
     /// Returns the sort key for choosing a link; the lowest wins. Both ends prefer the link opened
-    /// by the lower node id. Among links from one opener, the newest wins, and the opener closes
+    /// by the lower node id. Among links from one opener, the newest wins, and the opener retires
     /// the others.
     fn rank(&self) -> (NodeId, std::cmp::Reverse<u64>) {
         (self.opened_by, std::cmp::Reverse(self.id))
+    }
+}
+
+/// A guard for one message or tunnel. The link is not idle while a guard exists.
+#[derive(Debug)]
+pub struct LinkUse(Arc<Link>);
+
+impl LinkUse {
+    /// Marks `link` as in use.
+    pub fn new(link: Arc<Link>) -> Self {
+        link.active_streams.fetch_add(1, Ordering::Relaxed);
+        Self(link)
+    }
+}
+
+impl std::ops::Deref for LinkUse {
+    type Target = Link;
+
+    fn deref(&self) -> &Link {
+        &self.0
+    }
+}
+
+impl Drop for LinkUse {
+    fn drop(&mut self) {
+        self.0.touch();
+        self.0.active_streams.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -194,7 +245,17 @@ impl Peer {
 
     /// Returns the live link that is preferred for sending.
     pub fn preferred_link(&self) -> Option<Arc<Link>> {
-        self.links.iter().filter(|link| link.is_live()).min_by_key(|link| link.rank()).cloned()
+        self.links.iter().filter(|link| link.is_live() && !link.is_retired()).min_by_key(|link| link.rank()).cloned()
+    }
+
+    /// Returns true if a link is registered that is not retired.
+    pub fn is_up(&self) -> bool {
+        self.links.iter().any(|link| !link.is_retired())
+    }
+
+    /// Returns true if messages wait for a dial that can be expected to succeed.
+    pub fn awaits_link(&self) -> bool {
+        !self.queue.is_empty() && self.failure.is_none() && self.preferred_link().is_none()
     }
 
     /// Adds `link`. Returns the links that the caller must close: those to other instances of the
@@ -221,12 +282,13 @@ impl Peer {
         self.links.len() < before
     }
 
-    /// Returns true if this node opened `link`, the link has been idle for `linger`, and a
-    /// preferred link exists.
-    pub fn is_redundant(&self, link: &Link, local_id: NodeId, linger: Duration) -> bool {
-        link.opened_by == local_id
-            && link.is_idle_for(linger)
-            && self.preferred_link().is_some_and(|preferred| preferred.id != link.id && preferred.rank() < link.rank())
+    /// Returns true if `link` is an idle duplicate, or if it is unused and the peer is not kept.
+    fn is_unneeded(&self, link: &Link, is_kept: bool, timing: &Timing) -> bool {
+        if self.preferred_link().is_some_and(|preferred| preferred.rank() < link.rank()) {
+            link.is_idle_for(timing.linger)
+        } else {
+            !is_kept && link.is_idle_for(timing.unused)
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -239,12 +301,25 @@ impl Peer {
 pub struct PeerTable {
     /// The peers, by node id.
     pub peers: BTreeMap<NodeId, Peer>,
+    /// The nodes whose links stay open while they are unused.
+    pub kept: BTreeSet<NodeId>,
     /// Set during shutdown. No new messages or links are accepted.
     pub closing: bool,
     next_link_id: u64,
 }
 
 impl PeerTable {
+    /// Retires the links that the node `local_id` opened and no longer needs.
+    pub fn retire_unneeded(&self, local_id: NodeId, timing: &Timing) {
+        for (node, peer) in &self.peers {
+            for link in peer.links.iter().filter(|link| link.opened_by == local_id) {
+                if peer.is_unneeded(link, self.kept.contains(node), timing) {
+                    link.retire();
+                }
+            }
+        }
+    }
+
     /// Allocates an id for a new link.
     pub fn next_link_id(&mut self) -> u64 {
         self.next_link_id += 1;

@@ -1,9 +1,10 @@
-//! Periodic link maintenance: closes duplicate links and sends port probes to peers that have
-//! stopped responding.
+//! Periodic link maintenance: closes links that are no longer needed, and sends port probes to
+//! peers that have stopped responding.
 
 use super::links::Link;
 use super::state::NetState;
 use super::{close_reason, port_probe};
+use bytes::Bytes;
 use peer_runtime::clock::aligned_interval;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -34,9 +35,13 @@ pub async fn run(state: Weak<NetState>) {
 /// the current counts.
 fn check_links(state: &NetState, previous: &BTreeMap<u64, Traffic>) -> BTreeMap<u64, Traffic> {
     let mut current = BTreeMap::new();
-    for (link, is_redundant) in state.all_links() {
-        if is_redundant {
-            close_reason::close(&link.conn, close_reason::DUPLICATE_LINK);
+    state.retire_unneeded_links();
+    for link in state.all_links() {
+        if link.is_retired() && link.opened_by == state.local_id {
+            // If the request is lost, the next check repeats it.
+            let _ = link.conn.send_datagram(Bytes::new());
+        } else if link.is_retired() && link.is_idle_for(state.timing.linger) {
+            close_reason::close(&link.conn, close_reason::RETIRED);
         }
         let stats = link.conn.stats();
         let traffic = Traffic { sent: stats.udp_tx.datagrams, received: stats.udp_rx.datagrams };

@@ -10,8 +10,12 @@ use std::time::Duration;
 
 /// Maximum number of concurrent messages from a member. Further ones wait at the sender.
 const MEMBER_UNI_STREAMS: VarInt = VarInt::from_u32(256);
+/// The limit on concurrent tunnels from a member on a new link. See [`TunnelLimit`].
+const MEMBER_BI_STREAMS: VarInt = VarInt::from_u32(32);
+/// The limit on concurrent tunnels from a member after its first tunnel.
+const MIN_GROWN_TUNNEL_LIMIT: u32 = 256;
 /// Maximum number of concurrent tunnels from a member. The mesh uses one per client connection.
-const MEMBER_BI_STREAMS: VarInt = VarInt::from_u32(8_192);
+const MAX_TUNNELS: u32 = 8_192;
 const STREAM_WINDOW: VarInt = VarInt::from_u32(1024 * 1024);
 const UNAUTHENTICATED_UNI_STREAMS: VarInt = VarInt::from_u32(1);
 const UNAUTHENTICATED_BI_STREAMS: VarInt = VarInt::from_u32(1);
@@ -62,6 +66,26 @@ pub fn raise_to_member_limits(conn: &Connection) {
     // Limit each stream but not the whole connection, so that stalled tunnels cannot block
     // messages.
     conn.set_receive_window(VarInt::MAX);
+}
+
+/// The number of concurrent tunnels that the peer of one link may open.
+///
+/// quinn allocates about 100 bytes for every stream that the peer may open, so [`MAX_TUNNELS`]
+/// would cost 0.8 MiB for each link. The limit therefore grows with the number of open streams.
+#[derive(Default)]
+pub struct TunnelLimit(u32);
+
+impl TunnelLimit {
+    /// Raises the limit to at least four times `open_streams`. The margin lets the peer open more
+    /// tunnels while the new limit is in transit.
+    pub fn grow(&mut self, conn: &Connection, open_streams: usize) {
+        let needed = u32::try_from(open_streams.saturating_mul(4)).unwrap_or(MAX_TUNNELS);
+        let limit = needed.clamp(MIN_GROWN_TUNNEL_LIMIT, MAX_TUNNELS).next_power_of_two();
+        if limit > self.0 {
+            self.0 = limit;
+            conn.set_max_concurrent_bi_streams(VarInt::from_u32(limit));
+        }
+    }
 }
 
 fn base(timing: &Timing) -> TransportConfig {

@@ -4,14 +4,13 @@
 //! tunnel. A stream that is too large or too slow is stopped, and the link stays open. When the
 //! event queue is full, reading pauses and QUIC flow control slows down the sender.
 
-use super::NetEvent;
 use super::close_reason::{self, STREAM_TOO_LARGE, STREAM_TOO_SLOW};
-use super::links::Link;
+use super::links::{Link, LinkUse};
 use super::state::NetState;
+use super::{NetEvent, quic_config, tunnel};
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use quinn::{ConnectionError, ReadToEndError, RecvStream};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::time::timeout;
 
 /// Reads from `link` until it closes, and then unregisters it.
@@ -21,29 +20,31 @@ pub async fn run(state: Arc<NetState>, link: Arc<Link>) {
     state.unregister(&link);
 }
 
+/// Reads until the link has closed and everything that arrived before the close is delivered.
 async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
+    let mut tunnel_limit = quic_config::TunnelLimit::default();
     loop {
-        let received = tokio::select! {
-            datagram = link.conn.read_datagram() => datagram.map(|bytes| Some(message_event(link, bytes.to_vec()))),
-            stream = link.conn.accept_uni() => stream.map(|recv| {
-                link.touch();
-                link.active_streams.fetch_add(1, Ordering::Relaxed);
-                state.tasks.spawn(read_message(state.clone(), link.clone(), recv));
-                None
-            }),
-            stream = link.conn.accept_bi() => stream.map(|(send, recv)| {
-                link.has_tunnels.store(true, Ordering::Relaxed);
-                Some(NetEvent::Tunnel { from: link.node, send, recv })
-            }),
-        };
-        match received {
-            Ok(Some(event)) => {
-                // Sending fails only after the agent has stopped.
-                let _ = state.events.send(event).await;
+        let event = tokio::select! {
+            Ok(bytes) = link.conn.read_datagram() => {
+                if bytes.is_empty() {
+                    link.retire();
+                    continue;
+                }
+                message_event(link, bytes.to_vec())
             }
-            Ok(None) => {}
-            Err(error) => return error,
-        }
+            Ok(recv) = link.conn.accept_uni() => {
+                state.tasks.spawn(read_message(state.clone(), LinkUse::new(link.clone()), recv));
+                continue;
+            }
+            Ok(streams) = link.conn.accept_bi() => {
+                let (send, recv) = tunnel::wrap(streams, LinkUse::new(link.clone()));
+                tunnel_limit.grow(&link.conn, link.active_streams());
+                NetEvent::Tunnel { from: link.node, send, recv }
+            }
+            else => return link.conn.closed().await,
+        };
+        // Sending fails only after the agent has stopped.
+        let _ = state.events.send(event).await;
     }
 }
 
@@ -52,7 +53,7 @@ fn message_event(link: &Link, bytes: Vec<u8>) -> NetEvent {
     NetEvent::Message { from: link.node, bytes }
 }
 
-async fn read_message(state: Arc<NetState>, link: Arc<Link>, mut recv: RecvStream) {
+async fn read_message(state: Arc<NetState>, link: LinkUse, mut recv: RecvStream) {
     let node = link.node;
     match timeout(state.timing.message, recv.read_to_end(MAX_MESSAGE_BYTES)).await {
         // An empty stream is a liveness check. QUIC has already acknowledged it.
@@ -72,5 +73,4 @@ async fn read_message(state: Arc<NetState>, link: Arc<Link>, mut recv: RecvStrea
             let _ = recv.stop(STREAM_TOO_SLOW);
         }
     }
-    link.active_streams.fetch_sub(1, Ordering::Relaxed);
 }

@@ -4,13 +4,12 @@
 //! not wait for them to finish, so a slow message does not block later ones.
 
 use super::close_reason::STREAM_TOO_SLOW;
-use super::links::{Link, MAX_IN_FLIGHT_BYTES, OutgoingMessage};
+use super::links::{Link, LinkUse, MAX_IN_FLIGHT_BYTES, OutgoingMessage};
 use super::state::{NetState, SendStep};
 use bytes::Bytes;
 use peer_model::ids::NodeId;
 use quinn::SendStream;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -41,7 +40,7 @@ pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
     sent
 }
 
-async fn send_message(state: &Arc<NetState>, link: Arc<Link>, item: OutgoingMessage, in_flight: Arc<Semaphore>) {
+async fn send_message(state: &Arc<NetState>, link: LinkUse, item: OutgoingMessage, in_flight: Arc<Semaphore>) {
     if item.datagram && try_datagram(&link, &item.bytes) {
         return;
     }
@@ -52,8 +51,6 @@ async fn send_message(state: &Arc<NetState>, link: Arc<Link>, item: OutgoingMess
     };
     match timeout(state.timing.message, open).await {
         Ok(Some((stream, permit))) => {
-            link.touch();
-            link.active_streams.fetch_add(1, Ordering::Relaxed);
             state.tasks.spawn(write(state.clone(), link, stream, item.bytes, permit));
         }
         Ok(None) => state.requeue(link.node, item),
@@ -65,7 +62,7 @@ async fn send_message(state: &Arc<NetState>, link: Arc<Link>, item: OutgoingMess
 /// message.
 async fn write(
     state: Arc<NetState>,
-    link: Arc<Link>,
+    link: LinkUse,
     mut stream: SendStream,
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
@@ -85,6 +82,4 @@ async fn write(
             let _ = stream.reset(STREAM_TOO_SLOW);
         }
     }
-    link.touch();
-    link.active_streams.fetch_sub(1, Ordering::Relaxed);
 }

@@ -5,7 +5,7 @@
 
 use super::close_reason::{self, ConnectFailure};
 use super::duplicates::{DuplicateTable, Instance};
-use super::links::{Link, OutgoingMessage, Peer, PeerTable};
+use super::links::{Link, LinkUse, OutgoingMessage, Peer, PeerTable};
 use super::tls::{self, BanList, TlsError};
 use super::{JoinService, NetEvent, Refusal, Timing, dial, quic_config, recv};
 use crate::join_rate_limit::JoinRateLimiter;
@@ -14,9 +14,8 @@ use peer_model::ids::NodeId;
 use peer_runtime::conn_limit::ConnectionLimiter;
 use peer_runtime::log_throttle::LogThrottle;
 use quinn::{Connection, Endpoint, VarInt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -93,7 +92,7 @@ pub enum SendStep {
     /// Send one message.
     Send {
         /// The link to use.
-        link: Arc<Link>,
+        link: LinkUse,
         /// The message.
         item: OutgoingMessage,
         /// The peer's limit on unacknowledged bytes.
@@ -109,7 +108,7 @@ pub enum SendStep {
 /// The result of looking up a link for a tunnel.
 pub enum LinkLookup {
     /// A live link exists.
-    Ready(Arc<Link>),
+    Ready(LinkUse),
     /// A dial is in progress. Wait until this channel signals that the dial has ended or the peer's
     /// links have changed, and then look up the link again.
     Wait(watch::Receiver<()>),
@@ -261,7 +260,9 @@ impl NetState {
         let Some(peer) = peer_table.peers.get_mut(&node) else { return SendStep::Done };
         let wait = match (peer.preferred_link(), peer.retry_at) {
             (Some(link), _) => match peer.queue.pop() {
-                Some(item) => return SendStep::Send { link, item, in_flight: peer.in_flight.clone() },
+                Some(item) => {
+                    return SendStep::Send { link: LinkUse::new(link), item, in_flight: peer.in_flight.clone() };
+                }
                 None => None,
             },
             (None, _) if closing || peer.queue.is_empty() => None,
@@ -301,8 +302,7 @@ impl NetState {
         let peer = peer_table.peer(node);
         self.update_addr(peer, node, addr);
         if let Some(link) = peer.preferred_link() {
-            link.has_tunnels.store(true, Ordering::Relaxed);
-            return LinkLookup::Ready(link);
+            return LinkLookup::Ready(LinkUse::new(link));
         }
         match &peer.failure {
             Some(failure) if waited_for_dial && !peer.dialing => LinkLookup::Unavailable(failure.to_string()),
@@ -392,7 +392,7 @@ impl NetState {
 
     /// Closes all links with `code`.
     pub fn close_links(&self, code: VarInt) {
-        self.all_links().iter().for_each(|(link, _)| close_reason::close(&link.conn, code));
+        self.all_links().iter().for_each(|link| close_reason::close(&link.conn, code));
     }
 
     /// Registers a mutually authenticated connection as a link and starts its receive loop. The
@@ -415,7 +415,7 @@ impl NetState {
         let link_id = peer_table.next_link_id();
         let link = Arc::new(Link::new(conn, node, opened_by, instance, link_id));
         let peer = peer_table.peer(node);
-        let was_up = !peer.links.is_empty();
+        let was_up = peer.is_up();
         for old in peer.add(link.clone()) {
             close_reason::close(&old.conn, close_reason::SUPERSEDED);
         }
@@ -425,13 +425,14 @@ impl NetState {
         self.tasks.spawn(recv::run(self.clone(), link));
     }
 
-    /// Removes a closed link. Emits an event if the link was the peer's last link. If the close
-    /// code claims that this node was removed, dials the peer again to get the removal record.
+    /// Removes a closed link. Emits an event if the link was the peer's last link and was not
+    /// retired. If the close code claims that this node was removed, dials the peer again to get
+    /// the removal record.
     pub fn unregister(self: &Arc<Self>, link: &Link) {
         let mut peer_table = self.peer_table();
         let closing = peer_table.closing;
         let Some(peer) = peer_table.peers.get_mut(&link.node) else { return };
-        if peer.remove(link) && peer.links.is_empty() {
+        if peer.remove(link) && !link.is_retired() && !peer.is_up() {
             self.emit(NetEvent::LinkLost { node: link.node });
         }
         let failure = link.conn.close_reason().map(|error| close_reason::classify(&error));
@@ -441,13 +442,19 @@ impl NetState {
         }
     }
 
-    /// Returns every link, with a flag that is true if the link is a duplicate that should be
-    /// closed.
-    pub fn all_links(&self) -> Vec<(Arc<Link>, bool)> {
-        let peer_table = self.peer_table();
-        let with_redundancy =
-            |peer: &Peer, link: &Arc<Link>| (link.clone(), peer.is_redundant(link, self.local_id, self.timing.linger));
-        peer_table.peers.values().flat_map(|peer| peer.links.iter().map(|link| with_redundancy(peer, link))).collect()
+    /// Returns every link.
+    pub fn all_links(&self) -> Vec<Arc<Link>> {
+        self.peer_table().peers.values().flat_map(|peer| &peer.links).cloned().collect()
+    }
+
+    /// Sets the nodes whose links stay open while they are unused.
+    pub fn keep_links(&self, nodes: BTreeSet<NodeId>) {
+        self.peer_table().kept = nodes;
+    }
+
+    /// Retires the links that this node opened and no longer needs.
+    pub fn retire_unneeded_links(&self) {
+        self.peer_table().retire_unneeded(self.local_id, &self.timing);
     }
 
     /// Bans `nodes` and closes their links.
@@ -479,6 +486,11 @@ impl NetState {
     /// Returns true if no new links are accepted.
     pub fn is_closing(&self) -> bool {
         self.peer_table().closing
+    }
+
+    /// Returns true if messages wait for a dial that can be expected to succeed.
+    pub fn awaits_links(&self) -> bool {
+        self.peer_table().peers.values().any(Peer::awaits_link)
     }
 
     /// Returns true if no connected peer has queued or unacknowledged messages.

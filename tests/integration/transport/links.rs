@@ -492,6 +492,84 @@ async fn tunnel_is_bidirectional_and_identifies_its_opener() {
     assert_eq!(timeout(TIMEOUT, opened).await.expect("timed out waiting for the response").unwrap(), b"pong");
 }
 
+/// Starts `count` nodes that retire a link at the first check that finds it idle.
+fn nodes_without_idle_links<const COUNT: usize>() -> [Node; COUNT] {
+    let founder = founder();
+    let configure = |config: &mut NetConfig| config.timing.unused = Duration::ZERO;
+    std::array::from_fn(|_| start_with(&member_of(&founder), configure, reject_all_joins()))
+}
+
+#[tokio::test]
+async fn unused_link_is_closed_unless_it_is_kept_or_has_a_tunnel() {
+    let [mut a, mut kept, mut tunneled, mut unused] = nodes_without_idle_links();
+    a.net.keep_links(BTreeSet::from([kept.id()]));
+    kept.assert_receives_only_from(&a).await;
+    let tunnel = a.net.open_tunnel(tunneled.id(), tunneled.addr).await.unwrap();
+    unused.assert_receives_only_from(&a).await;
+    wait_until("the unused link is closed", async || a.net.link_count() + unused.net.link_count() == 2).await;
+    assert!(a.net.is_connected(kept.id()) && a.net.is_connected(tunneled.id()));
+    drop(tunnel);
+    wait_until("the tunnel's link is closed", async || {
+        while tunneled.events.try_recv().is_ok() {}
+        a.net.link_count() == 1
+    })
+    .await;
+    // Neither side reports a lost link, and the next message opens a new link.
+    unused.assert_receives_only_from(&a).await;
+    while let Ok(event) = a.events.try_recv() {
+        assert!(matches!(event, NetEvent::LinkUp { .. }), "{event:?}");
+    }
+}
+
+#[tokio::test]
+async fn closing_unused_links_loses_no_message() {
+    let [a, b] = nodes_without_idle_links();
+    let (mut nodes, mut links_opened) = ([a, b], 0);
+    let exchange = async {
+        for n in 0.. {
+            nodes[0].send(&nodes[1], &n.to_string(), false);
+            nodes[1].send(&nodes[0], &n.to_string(), false);
+            for node in &mut nodes {
+                let bytes = loop {
+                    match node.next("the next message").await {
+                        NetEvent::Message { bytes, .. } => break bytes,
+                        NetEvent::LinkUp { .. } => links_opened += 1,
+                        other => panic!("{other:?}"),
+                    }
+                };
+                assert_eq!(bytes, n.to_string().as_bytes());
+            }
+            if links_opened >= 6 {
+                return;
+            }
+            // A link is retired only while no message is in transit.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(2 * TIMEOUT, exchange).await.expect("timed out waiting for links to be replaced");
+}
+
+#[tokio::test]
+async fn graceful_close_delivers_message_that_needs_a_new_link() {
+    let (a, mut b) = pair();
+    a.send(&b, "leaving", false);
+    a.net.close().await;
+    assert_eq!(b.text_from(&a).await, "leaving");
+}
+
+#[tokio::test]
+async fn tunnel_limit_grows_to_thousands_of_open_tunnels() {
+    let (a, mut b) = pair();
+    let mut open = Vec::new();
+    for _ in 0..3_000 {
+        let opening = timeout(TIMEOUT, a.net.open_tunnel(b.id(), b.addr));
+        let (mut send, recv) = opening.await.expect("the limit did not grow").unwrap();
+        send.write_all(b"x").await.unwrap();
+        let accepted = b.wait("a tunnel", |event| matches!(event, NetEvent::Tunnel { .. }).then_some(event)).await;
+        open.push((send, recv, accepted));
+    }
+}
+
 #[tokio::test]
 async fn unreachable_node_fails_tunnel_and_drops_messages_silently() {
     let founder = founder();

@@ -62,7 +62,7 @@ impl LogService {
 
     /// Serves a log request from another node. The caller has already read the first byte,
     /// [`STREAM_KIND`].
-    pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
+    pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
         let Ok(_permit) = self.remote_readers.try_acquire() else { return };
         tokio::select! {
             () = remote::serve(self, send, recv) => {}

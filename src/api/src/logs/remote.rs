@@ -61,7 +61,11 @@ async fn receive_items(
     }
 }
 
-pub(super) async fn serve(logs: &LogService, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
+pub(super) async fn serve(
+    logs: &LogService,
+    mut send: peer_transport::SendStream,
+    mut recv: peer_transport::RecvStream,
+) {
     let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, read_frame(&mut recv, MAX_REQUEST_BYTES)).await else { return };
     let Ok(request) = codec::decode::<LogRequest>(&bytes, MAX_REQUEST_BYTES) else { return };
     if request.tasks.is_empty() || request.tasks.len() > MAX_TASKS {
@@ -93,13 +97,13 @@ fn truncated(mut item: LogItem) -> LogItem {
     item
 }
 
-async fn write_frame(send: &mut quinn::SendStream, bytes: &[u8]) -> io::Result<()> {
+async fn write_frame(send: &mut peer_transport::SendStream, bytes: &[u8]) -> io::Result<()> {
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     AsyncWriteExt::write_all(send, &length.to_be_bytes()).await?;
     AsyncWriteExt::write_all(send, bytes).await
 }
 
-async fn read_frame(recv: &mut quinn::RecvStream, max: usize) -> io::Result<Vec<u8>> {
+async fn read_frame(recv: &mut peer_transport::RecvStream, max: usize) -> io::Result<Vec<u8>> {
     let length = recv.read_u32().await? as usize;
     if length > max {
         return Err(io::Error::other(format!("{length} bytes, more than the {max} allowed")));

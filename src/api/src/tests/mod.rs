@@ -67,7 +67,7 @@ struct FakeDataPlane;
 impl DataPlane for FakeDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {}
     fn await_drained(&self, _: TaskId, _: bool) {}
-    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: quinn::SendStream, _: quinn::RecvStream) {}
+    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: peer_transport::SendStream, _: peer_transport::RecvStream) {}
     fn view(&self) -> MeshView {
         let snapshot = views::snapshot();
         let replica = |n: usize, state| ReplicaView {

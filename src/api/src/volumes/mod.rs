@@ -72,7 +72,7 @@ impl VolumeService {
     }
 
     /// Serves a request from another node. The caller has already read [`STREAM_KIND`].
-    pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
+    pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
         // This fails only if the stream is closed, which the first write detects too.
         let _ = send.set_priority(STREAM_PRIORITY);
         self.stop.run_until_cancelled(server::serve(self, Connection::new(recv, send))).await;

@@ -133,7 +133,7 @@ impl NodeStats {
 
     /// Serves a request from another node. The caller has already read the first byte,
     /// [`STREAM_KIND`].
-    pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
+    pub async fn serve(&self, send: peer_transport::SendStream, recv: peer_transport::RecvStream) {
         let Ok(_permit) = self.remote_requests.try_acquire() else { return };
         self.stop.run_until_cancelled(remote::serve(self, send, recv)).await;
     }

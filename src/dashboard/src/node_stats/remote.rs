@@ -38,7 +38,11 @@ pub(super) async fn fetch(
     codec::decode(&response, MAX_RESPONSE_BYTES).map_err(io::Error::other)
 }
 
-pub(super) async fn serve(node_stats: &NodeStats, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
+pub(super) async fn serve(
+    node_stats: &NodeStats,
+    mut send: peer_transport::SendStream,
+    mut recv: peer_transport::RecvStream,
+) {
     let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await else { return };
     let Ok(request) = codec::decode::<StatsRequest>(&bytes, MAX_REQUEST_BYTES) else { return };
     let Ok(response) = node_stats.local_stats(request).await else { return };

@@ -201,7 +201,13 @@ impl DataPlane for KernelDataPlane {
         let _ = self.drains.send((task, deregistered_everywhere));
     }
 
-    fn accept_tunnel(&self, kind: TunnelKind, from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream) {
+    fn accept_tunnel(
+        &self,
+        kind: TunnelKind,
+        from: NodeId,
+        send: peer_transport::SendStream,
+        recv: peer_transport::RecvStream,
+    ) {
         self.userspace.accept_tunnel(kind, from, send, recv);
     }
 
