@@ -3,7 +3,7 @@
 //! A link is one node's side of its connection to another node. It is dialed on first use, which
 //! takes a handshake. It carries unreliable datagrams, and reliable messages that are retransmitted
 //! until they arrive. It closes after an idle timeout, so it can be half-open for a while after the
-//! peer has stopped.
+//! peer has stopped. A link that is unused and not kept closes without an event.
 
 use super::clock::{MS, SECOND};
 use super::context::Context;
@@ -21,6 +21,8 @@ use peer_model::wire::message::{LeaseMessage, Message};
 /// Idle timeout of a connection. This and the handshake timeout match the agent's transport.
 const IDLE_TIMEOUT_US: u64 = 15 * SECOND;
 const HANDSHAKE_TIMEOUT_US: u64 = 3 * SECOND;
+/// Idle time after which a link is closed, unless it leads to one of the core's regular peers.
+const UNUSED_TIMEOUT_US: u64 = 20 * SECOND;
 /// Initial retransmission delay for a lost packet of a reliable message.
 const RESEND_US: u64 = 60 * MS;
 /// A datagram is dropped if it would wait longer than this on a bandwidth-limited link.
@@ -52,6 +54,8 @@ struct Link {
     undelivered: Vec<Vec<u8>>,
     /// When the idle timeout closes the link, unless connectivity returns first.
     closes_at: Option<u64>,
+    /// When a message was last sent in this direction.
+    last_sent_at: u64,
     /// Number of active partitions that block this direction.
     cuts: u16,
     /// When the link will have sent everything queued under a bandwidth limit.
@@ -77,6 +81,8 @@ pub struct Net {
     /// Network stalls: the node index, and the start and end of the period in which its traffic is
     /// delayed.
     pub stalls: Vec<(usize, u64, u64)>,
+    /// Total number of handshakes started.
+    pub dials: u64,
     /// Total number of messages sent.
     pub sent: u64,
     /// Total number of bytes sent.
@@ -100,6 +106,7 @@ impl Net {
             bytes_per_s: 0,
             redeliver_permille: 0,
             stalls: Vec::new(),
+            dials: 0,
             sent: 0,
             bytes: 0,
             traffic: Traffic::default(),
@@ -122,6 +129,16 @@ impl Net {
 
     fn link(&mut self, from: usize, to: usize) -> &mut Link {
         self.links[from * self.nodes + to].get_or_insert_default()
+    }
+
+    /// Returns whether the link from `from` to `to` is established and still needed. The transport
+    /// closes other links on a timer. The simulator does so when it next uses the link.
+    pub fn is_open(&self, nodes: &Nodes, from: usize, to: usize, now: u64) -> bool {
+        let link = |a: usize, b: usize| self.links[a * self.nodes + b].as_deref();
+        let is_recent = |a, b| link(a, b).is_some_and(|link| now < link.last_sent_at + UNUSED_TIMEOUT_US);
+        let is_kept = || nodes[from].core.as_ref().is_some_and(|c| c.query().regular_peers().contains(&nodes[to].id));
+        link(from, to).is_some_and(|link| matches!(link.state, LinkState::Up { .. }))
+            && (is_recent(from, to) || is_recent(to, from) || is_kept())
     }
 
     /// Returns whether a partition blocks traffic from `from` to `to`.
@@ -177,7 +194,14 @@ impl Net {
         if nodes[from].banned.contains_key(&nodes[to].id) {
             return;
         }
-        match &mut self.link(from, to).state {
+        let is_open = self.is_open(nodes, from, to, ctx.now);
+        let link = self.link(from, to);
+        link.last_sent_at = ctx.now;
+        if !is_open && matches!(link.state, LinkState::Up { .. }) {
+            (link.state, link.closes_at) = (LinkState::Idle, None);
+            link.undelivered.clear();
+        }
+        match &mut link.state {
             LinkState::Up { generation } => {
                 let generation = *generation;
                 self.transmit(ctx, nodes, (from, to), generation, datagram, bytes);
@@ -189,6 +213,7 @@ impl Net {
                 }
             }
             LinkState::Idle => {
+                self.dials += 1;
                 let link = self.link(from, to);
                 link.epoch += 1;
                 link.state = LinkState::Dialing(vec![(datagram, bytes)]);
@@ -348,6 +373,7 @@ impl Net {
         epoch: u32,
     ) -> Option<Event> {
         let now = ctx.now;
+        let is_open = self.is_open(nodes, from, to, now);
         let link = self.link(from, to);
         if link.epoch != epoch || link.closes_at != Some(now) || !matches!(link.state, LinkState::Up { .. }) {
             return None;
@@ -355,7 +381,7 @@ impl Net {
         link.state = LinkState::Idle;
         link.undelivered.clear();
         link.closes_at = None;
-        Some(Event::LinkLost { node: nodes[to].id })
+        is_open.then(|| Event::LinkLost { node: nodes[to].id })
     }
 
     /// Blocks the traffic from `from` to `to`.

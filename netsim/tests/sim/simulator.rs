@@ -82,6 +82,20 @@ fn new_cluster_has_three_voters_within_one_second() {
     }
 }
 
+/// A node has at most six neighbors, and a voter also has links to the four other voters.
+#[test]
+fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {
+    let [small, large] = [40, 80].map(|nodes| {
+        let (mut cluster, ..) = BenchCluster::join(nodes, 1);
+        cluster.run(20_000_000);
+        let traffic = cluster.measure_idle_traffic(30);
+        assert_eq!(cluster.violation(), None);
+        assert!(traffic.max_links <= 10 && traffic.dials == 0.0, "{nodes} nodes: {traffic:?}");
+        traffic
+    });
+    assert!(large.bytes < 1.3 * small.bytes, "{small:?} and {large:?}");
+}
+
 /// The first node leads at the start, and the update gives it something to write.
 #[test]
 fn leader_that_cannot_make_progress_is_replaced() {

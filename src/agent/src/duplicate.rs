@@ -21,8 +21,6 @@ use tokio_util::sync::CancellationToken;
 
 /// How long a starting agent waits for the first member's response. It then runs its tasks anyway.
 const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of members that a starting agent dials at once.
-const MAX_INTRODUCTIONS: usize = 32;
 /// The id of a refused agent's engine operations. Their results are ignored.
 const UNTRACKED_OP: OpId = OpId(u64::MAX);
 
@@ -37,9 +35,14 @@ fn other_nodes(core: &Core, me: NodeId) -> BTreeMap<NodeId, (SocketAddr, bool)> 
 }
 
 /// Waits until a member has accepted or refused this agent, or until no member has responded.
+///
+/// Dials this node's neighbors, because only they are certain to have a link to an older agent.
 pub(super) fn introduce(core: &Core, me: NodeId, net: Net) -> impl Future<Output = ()> + use<> {
-    let members = other_nodes(core, me).into_iter().filter(|(_, (_, is_down))| !is_down);
-    let members: Vec<_> = members.take(MAX_INTRODUCTIONS).map(|(node, (addr, _))| (node, addr)).collect();
+    let mut members = other_nodes(core, me);
+    members.retain(|_, (_, is_down)| !*is_down);
+    let neighbors = peer_core::select_neighbors(me, &Vec::from_iter(members.keys().copied()));
+    members.retain(|node, _| neighbors.contains(node));
+    let members = members.into_iter().map(|(node, (addr, _))| (node, addr));
     async move {
         // If this agent is a duplicate, a member refuses it later.
         let _ = tokio::time::timeout(INTRODUCTION_TIMEOUT, net.introduce(members)).await;

@@ -225,7 +225,9 @@ impl EventLoop {
     }
 
     /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
+    /// Also updates the set of links that stay open.
     fn check_condition(&mut self) {
+        self.drivers.net.keep_links(self.core.query().regular_peers());
         if let Some(addr) = self.drivers.address.check(&self.drivers.dir, &Host) {
             self.drivers.net.reconnect();
             self.drivers.router.iter().for_each(|router| router.set_address(addr));

@@ -46,6 +46,7 @@ mod tests;
 pub mod trace;
 
 pub use boot::BootError;
+pub use peer_membership::select_neighbors;
 pub use query::{Query, view};
 
 use cluster::{ClusterState, StoreExt};
@@ -243,7 +244,7 @@ impl Core {
             progressed = true;
         }
         while let Some(output) = self.cluster.members.detector.poll_output() {
-            self.on_membership(output, now);
+            self.on_membership(output);
             progressed = true;
         }
         self.cluster.members.update_lease(&mut self.cluster.lease, now.mono);
@@ -328,7 +329,7 @@ impl Core {
             self.routes.mark_members_dirty();
             cluster.update_heartbeat_peers(now.mono);
         }
-        replication.push.relay(&cluster.members, rng, outbox, now.mono);
+        replication.push.relay(&cluster.members, outbox, now.mono);
         self.deregistrations.send_requests(&cluster.store, &cluster.members, &local.worker, outbox, now);
         self.shutdown.check(has_writes, &cluster.members, local, outbox, now.mono);
     }
@@ -451,14 +452,14 @@ impl Core {
         }
     }
 
-    fn on_membership(&mut self, output: peer_membership::Output, now: Now) {
+    fn on_membership(&mut self, output: peer_membership::Output) {
         use peer_membership::Output;
         let (members, outbox) = (&mut self.cluster.members, &mut self.outbox);
         match output {
             Output::Send { to, addr, message, datagram } => {
                 members.send_gossip(Effect::Send { to, addr, datagram, bytes: codec::encode(&message) }, outbox);
             }
-            Output::Changed { node, from, to } => self.on_liveness(node, from, to, now),
+            Output::Changed { node, from, to } => self.on_liveness(node, from, to),
             Output::NewGeneration(generation) => members.persist_generation(generation, Vec::new(), outbox),
             Output::AddrChanged { node, .. } | Output::ReachabilityChanged(node) => {
                 self.routes.node_changed(node, &self.cluster.store);
@@ -466,7 +467,7 @@ impl Core {
         }
     }
 
-    fn on_liveness(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness, now: Now) {
+    fn on_liveness(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
         let ClusterState { store, members, .. } = &mut self.cluster;
         members.liveness_changed(node, from, to);
         self.changes.liveness_changed(node);
@@ -475,7 +476,7 @@ impl Core {
         let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
         if to == Liveness::Alive && !was_up {
             self.outbox.notice(Notice::NodeUp(node));
-            self.replication.anti_entropy.node_up(node, store, members, &mut self.rng, now.mono);
+            replication::AntiEntropy::node_up(node, store, members);
         } else if to == Liveness::Down {
             self.deregistrations.node_gone(node);
             self.outbox.notice(Notice::NodeDown(node));
@@ -575,9 +576,7 @@ impl Core {
         match output {
             Output::Persist(writes) => drop(self.outbox.persist(writes)),
             Output::Send { to, message } => self.cluster.members.send(to, &message, &mut self.outbox),
-            Output::Push(records) => {
-                self.replication.push.push(records, &self.cluster, &mut self.rng, &mut self.outbox)
-            }
+            Output::Push(records) => self.replication.push.push(records, &self.cluster, &mut self.outbox),
             Output::Changed(key) => self.on_record_changed(key, now),
             Output::DiskRollback { local_number, peer_number } => {
                 self.outbox.warn(format!(

@@ -16,7 +16,7 @@ use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
 use std::time::Duration;
 
 // The `unwrap` calls below are evaluated at compile time.
-const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
+pub(super) const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// The minimum number of times that an update is gossiped. It exceeds foca's formula in small
 /// clusters, where retransmissions are cheap and there are few paths.
 const MIN_TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(8).unwrap();

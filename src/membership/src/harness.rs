@@ -67,6 +67,8 @@ pub struct Sim {
     pub loss: f64,
     /// Each node's side of a partition. Nodes on different sides cannot communicate.
     pub side: Vec<u8>,
+    /// Pairs of sender and recipient whose messages are lost.
+    pub cut: Vec<(usize, usize)>,
     /// The new addresses of nodes that have moved. Messages to their first addresses are lost.
     pub moved: BTreeMap<usize, SocketAddr>,
     /// The node that exchanges heartbeats with all others, as the leader does.
@@ -115,6 +117,7 @@ impl Sim {
             reports: Vec::new(),
             loss: 0.0,
             side: Vec::new(),
+            cut: Vec::new(),
             moved: BTreeMap::new(),
             hub: None,
             packets: 0,
@@ -350,7 +353,7 @@ impl Sim {
                 delay += 100 * MS;
             }
         }
-        if self.side[from] == self.side[to] && to < self.nodes.len() {
+        if self.side[from] == self.side[to] && to < self.nodes.len() && !self.cut.contains(&(from, to)) {
             let at = self.now + delay;
             self.push(at, to, Event::Deliver { from, bytes });
         }

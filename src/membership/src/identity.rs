@@ -11,6 +11,7 @@
 
 use bytes::{Buf, BufMut};
 use peer_model::ids::NodeId;
+use peer_model::limits::MAX_GOSSIP_PACKET_BYTES;
 use peer_model::wire::codec;
 use peer_model::wire::message::{MemberEntry, MemberState};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -216,6 +217,18 @@ pub(super) fn peek(packet: &[u8]) -> Result<PacketView<'_>, PacketError> {
     Ok(PacketView { header, update_count, header_bytes, update_bytes: rest })
 }
 
+/// Encodes a packet in foca's format, with as many of `updates` as fit.
+pub(super) fn encode_packet(header: &Header, updates: &[Member]) -> Vec<u8> {
+    let mut packet = Vec::new();
+    // A vector has room for any header.
+    let _ = write(header, &mut packet);
+    let mut encoded = Vec::new().limit(MAX_GOSSIP_PACKET_BYTES - packet.len() - size_of::<u16>());
+    let count = updates.iter().take_while(|member| write(member, &mut encoded).is_ok()).count();
+    packet.put_u16(count as u16);
+    packet.extend(encoded.into_inner());
+    packet
+}
+
 /// Returns the sender's incarnation from the header of a locally built packet.
 pub(super) fn peek_incarnation(mut packet: &[u8]) -> Option<u16> {
     take_identity(&mut packet)?;
@@ -240,7 +253,6 @@ mod tests {
     use super::*;
     use foca::Codec as _;
     use foca::Identity as _;
-    use peer_model::limits::MAX_GOSSIP_PACKET_BYTES;
     use peer_model::wire::message::Message;
 
     fn id(n: u128, generation: u64) -> Identity {

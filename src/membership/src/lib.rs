@@ -14,6 +14,7 @@
 //! - A report that a live member is down is normally verified by a direct check or a suspicion
 //!   first. The two sides of a healed partition therefore do not mark each other's members as down.
 //!
+//! `neighbors` bounds the number of members that this node exchanges regular messages with.
 //! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
 //! partitions, and `timers` compensates for local stalls. `table` holds the members, `push_pull`
 //! synchronizes the tables of two nodes, and `foca_adapter` and `identity` connect this crate to
@@ -34,6 +35,8 @@
 //!   itself by gossiping a higher incarnation.
 //! - **Gossip**: member updates that foca's packets pass from node to node. A **direct message**
 //!   comes from the member itself. A member is **seen** when a direct message arrives.
+//! - **Neighbor**: a member that this node probes and gossips with. In a **small cluster**, all live
+//!   members are neighbors. In a **large cluster**, at most six are.
 //! - **Probe**: SWIM's periodic ping of one member. An **indirect probe** repeats an unanswered
 //!   ping through other members.
 //! - **Direct check**, or **check**: a request to one specific member, outside the probe schedule.
@@ -58,6 +61,7 @@ mod foca_adapter;
 mod harness;
 mod heartbeat;
 mod identity;
+mod neighbors;
 mod push_pull;
 mod rejoin;
 #[cfg(test)]
@@ -72,6 +76,8 @@ use foca_adapter::{FocaAdapter, FocaEffects};
 use heartbeat::HeartbeatMonitor;
 pub use heartbeat::HeartbeatPeers;
 use identity::{Identity, Member as FocaMember};
+use neighbors::Neighbors;
+pub use neighbors::select_neighbors;
 use peer_model::ids::NodeId;
 use peer_model::limits::{self, MAX_MEMBERS, RESTART_GRACE};
 use peer_model::node::Liveness;
@@ -209,6 +215,7 @@ pub struct Membership {
     swim: FocaAdapter,
     timers: Timers,
     table: MemberTable,
+    neighbors: Neighbors,
     removed: BTreeSet<NodeId>,
     suspicions: SuspicionTable,
     heartbeats: HeartbeatMonitor,
@@ -236,6 +243,7 @@ impl Membership {
             now,
             timers: Timers::default(),
             table: MemberTable::default(),
+            neighbors: Neighbors::default(),
             removed: BTreeSet::new(),
             suspicions: SuspicionTable::new(now),
             heartbeats: HeartbeatMonitor::default(),
@@ -390,7 +398,7 @@ impl Membership {
 
     /// Handles a foca packet. The caller must have authenticated `from`.
     pub fn handle_gossip(&mut self, from: NodeId, packet: &[u8], now: MonoTime) {
-        if !self.begin_input(now) || !self.is_valid_peer(from) {
+        if !self.begin_input(now) || !self.is_valid_peer(from) || self.handle_probe_packet(from, packet) {
             return;
         }
         let Ok(view) = identity::peek(packet) else { return self.reject() };
@@ -399,6 +407,9 @@ impl Membership {
             return self.reject();
         }
         self.on_direct_message(from);
+        if let foca::Message::ForwardedAck { origin, .. } = &header.message {
+            self.neighbors.record_answer(origin.node);
+        }
         if header.dst.generation > self.me.generation {
             // The local disk lost a generation, or the sender's table is corrupt. Jump above that
             // generation in one step.
@@ -543,6 +554,7 @@ impl Membership {
         while let Some(event) = self.timers.pop_due(now) {
             match event {
                 TimerEvent::Foca(timer) => self.handle_foca_timer(timer),
+                TimerEvent::NeighborProbeTimeout => self.probe_neighbor_indirectly(),
                 TimerEvent::CheckTimeout(node) => self.finish_check(node),
                 TimerEvent::SuspicionTimeout(node) => self.handle_suspicion_timeout(node),
                 TimerEvent::RenotifySuspect(node) => self.renotify_suspect(node),
@@ -563,6 +575,9 @@ impl Membership {
 
     fn handle_foca_timer(&mut self, timer: identity::Timer) {
         let starts_probe = matches!(timer, identity::Timer::ProbeRandomMember(_));
+        if starts_probe && self.is_large_cluster() {
+            return self.probe_next_neighbor(timer);
+        }
         let probed =
             if let identity::Timer::SendIndirectProbe { probed_id, .. } = &timer { Some(probed_id.node) } else { None };
         let effects = self.swim.handle_timer(timer);
@@ -659,6 +674,7 @@ impl Membership {
             self.rejected += 1;
         }
         for (to, packet) in effects.sends {
+            let (to, packet) = self.redirect_gossip(to, packet);
             if self.is_valid_peer(to.node) {
                 let message = Message::Gossip(packet);
                 self.outputs.push_back(Output::Send { to: to.node, addr: to.addr, message, datagram: true });
@@ -741,6 +757,7 @@ impl Membership {
         }
         if !changes.is_empty() {
             self.gossip_within(GOSSIP_DELAY);
+            self.ensure_neighbors();
         }
         for change in changes {
             self.report_change(Some(change), sender);
@@ -753,6 +770,7 @@ impl Membership {
         self.outputs.push_back(Output::Changed { node, from, to });
         if to == Liveness::Alive {
             self.reset_heartbeat_wait(node);
+            self.ping_if_unresponsive(node);
         }
         match to {
             Liveness::Alive if from != Some(Liveness::Suspect) && sender == Some(node) => self.send_full_table(node),

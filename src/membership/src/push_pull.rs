@@ -32,7 +32,7 @@ fn mix(state: u64, value: u64) -> u64 {
     (product as u64) ^ (product >> 64) as u64 ^ 0x2545_f491_4f6c_dd1d
 }
 
-fn mix_wide(state: u64, value: u128) -> u64 {
+pub(super) fn mix_wide(state: u64, value: u128) -> u64 {
     mix(mix(state, value as u64), (value >> 64) as u64)
 }
 
@@ -197,7 +197,7 @@ impl Membership {
 
     /// Notifies `node` if the local table lists `node` as down or away. Only `node` can correct
     /// that state, by rejoining.
-    fn notify_if_marked_down(&mut self, node: NodeId) {
+    pub(super) fn notify_if_marked_down(&mut self, node: NodeId) {
         if self.table.liveness(node).is_some_and(|liveness| liveness >= Liveness::Away) {
             self.send_member_its_entry(node, false);
         }

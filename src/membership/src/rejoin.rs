@@ -4,7 +4,7 @@
 //!   This module announces this node to some of the down or away members every few seconds,
 //!   forever. Announcements are more frequent while a recently started node is alone.
 //! - **Push-pull.** Gossip can miss some nodes. Every few seconds this node compares its table with
-//!   a random live member (see `push_pull`). A member that becomes alive receives the whole table
+//!   a random neighbor (see `push_pull`). A member that becomes alive receives the whole table
 //!   at once.
 //! - **Rejoin.** If all members appear to be down, or a member reports this node as down, then this
 //!   node was probably partitioned or stalled. This node's list of down members is then unreliable,
@@ -158,14 +158,16 @@ impl Membership {
         // Also repair any difference between foca's list and the table that was missed.
         self.sync_table(None, None);
         self.take_over_stale_suspicions();
-        if let Some(node) = self.random_live_member() {
+        self.ping_unresponsive_members();
+        if let Some(node) = self.random_neighbor() {
             self.send_table_hashes(node);
             self.query_missing_members(node);
         }
     }
 
-    fn random_live_member(&mut self) -> Option<NodeId> {
-        self.swim.active().map(|member| member.id().node).choose(&mut self.rng)
+    fn random_neighbor(&mut self) -> Option<NodeId> {
+        let neighbors = self.neighbors();
+        self.swim.active().map(|member| member.id().node).filter(|node| neighbors.contains(node)).choose(&mut self.rng)
     }
 
     /// Takes over stale suspicions by starting this node's own timeout for each suspect. Normally
@@ -269,7 +271,7 @@ impl Membership {
             let effects = self.swim.gossip();
             self.apply_effects(effects, SyncScope::NoMembers, None);
         }
-        if let Some(node) = reported_by.filter(|node| self.is_valid_peer(*node)).or_else(|| self.random_live_member()) {
+        if let Some(node) = reported_by.filter(|node| self.is_valid_peer(*node)).or_else(|| self.random_neighbor()) {
             self.send_entries(node, self.shared_entries(), true);
         }
     }

@@ -44,8 +44,8 @@ fn detection_times(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
 
 #[test]
 fn crash_detection_meets_p50_and_p99_targets() {
-    let all = [(5, 40), (30, 40), (3, 200), (10, 100), (100, 60), (300, 30)];
-    let sizes = if sample_scale() == 1 { &all[..2] } else { &all };
+    let all = [(5, 40), (30, 40), (50, 20), (3, 200), (10, 100), (100, 60), (300, 30)];
+    let sizes = if sample_scale() == 1 { &all[..3] } else { &all };
     for &(count, crashes) in sizes {
         for loss in [0.0, 0.05] {
             let latencies = detection_times(count, crashes, loss);

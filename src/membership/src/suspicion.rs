@@ -37,9 +37,8 @@ const MAX_TIMEOUT_MULTIPLIER: u32 = 3;
 /// The multiple of `suspect_to_down` after which most suspicions are resolved and the suspect has
 /// had time to refute.
 const UNRESOLVED_SUSPICION_MULTIPLIER: u32 = 2;
-/// With at most this many live members, every node that learns of a suspicion checks the suspect.
-const SMALL_CLUSTER_SIZE: usize = 32;
-/// The expected number of nodes that check a suspect in a larger cluster.
+/// The expected number of nodes that check a suspect in a large cluster. In a small cluster, every
+/// node does.
 const CHECKERS_IN_LARGE_CLUSTER: u32 = 4;
 /// A node is isolated after this many probe periods without a message from any member.
 const ISOLATION_PERIODS: u32 = 3;
@@ -151,6 +150,7 @@ impl Membership {
         if self.table.record_message(node, now) {
             self.outputs.push_back(Output::ReachabilityChanged(node));
         }
+        self.neighbors.record_answer(node);
         if let Some(check) = self.suspicions.checks.get_mut(&node) {
             check.responded = true;
         }
@@ -165,7 +165,7 @@ impl Membership {
         self.config.probe_period * ISOLATION_PERIODS
     }
 
-    fn is_isolated(&self) -> bool {
+    pub(super) fn is_isolated(&self) -> bool {
         self.timers.detector_time(self.now).since(self.suspicions.last_message_at) > self.isolation_threshold()
     }
 
@@ -289,7 +289,7 @@ impl Membership {
             self.now,
         );
         let live = u32::try_from(self.table.live_count()).unwrap_or(u32::MAX).max(1);
-        if self.table.live_count() <= SMALL_CLUSTER_SIZE || self.rng.random_range(0..live) < CHECKERS_IN_LARGE_CLUSTER {
+        if !self.is_large_cluster() || self.rng.random_range(0..live) < CHECKERS_IN_LARGE_CLUSTER {
             self.start_check(node);
         }
     }
@@ -319,7 +319,7 @@ impl Membership {
         let (last_seen, recent_window) = (info.last_seen, self.config.probe_period + self.config.suspect_to_down);
         let seen_recently = last_seen
             .is_some_and(|at| self.timers.detector_time(self.now).since(at) + self.config.probe_rtt < recent_window);
-        if !seen_recently && self.table.live_count() > SMALL_CLUSTER_SIZE {
+        if !seen_recently && self.is_large_cluster() {
             return true;
         }
         match self.start_check(node) {
@@ -335,7 +335,7 @@ impl Membership {
     /// node first checks the member (in a small cluster) or suspects the member (in a large
     /// cluster).
     pub(super) fn verify_down_entry(&mut self, node: NodeId) {
-        if self.table.live_count() > SMALL_CLUSTER_SIZE {
+        if self.is_large_cluster() {
             self.mark_suspect(node);
         } else if self.table.get(node).is_some_and(|info| info.unresponsive) {
             self.mark_down(node);
@@ -347,7 +347,7 @@ impl Membership {
     /// Returns true if another down entry for `node` would change nothing. The member is already
     /// suspect, and will either refute or time out.
     pub(super) fn is_down_entry_redundant(&self, node: NodeId) -> bool {
-        self.table.live_count() > SMALL_CLUSTER_SIZE && self.table.liveness(node) == Some(Liveness::Suspect)
+        self.is_large_cluster() && self.table.liveness(node) == Some(Liveness::Suspect)
     }
 
     /// Marks a member as down and gossips the change.
@@ -379,7 +379,9 @@ impl Membership {
         let can_confirm = |n: &NodeId| {
             *n != node && self.table.liveness(*n) == Some(Liveness::Alive) && !self.suspicions.awaits_response(*n)
         };
-        let others = self.swim.active().map(|member| member.id().node).filter(can_confirm);
+        let neighbors = self.neighbors();
+        let others =
+            self.swim.active().map(|member| member.id().node).filter(|n| neighbors.contains(n) && can_confirm(n));
         let confirmers: BTreeSet<NodeId> = others.sample(&mut self.rng, CONFIRMERS).into_iter().collect();
         let now = self.timers.detector_time(self.now);
         let wait = suspicion_timeout(self.config.suspect_to_down, 0, confirmers.len());

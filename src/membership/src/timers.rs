@@ -26,6 +26,8 @@ use std::time::Duration;
 pub(super) enum TimerEvent {
     /// Pass this timer, which foca requested, back to foca.
     Foca(Timer),
+    /// Probe the current neighbor indirectly if it has not answered.
+    NeighborProbeTimeout,
     /// End the direct check of this member. The check fails if the member has not responded.
     CheckTimeout(NodeId),
     /// Mark this member as down if this node's suspicion of the member has timed out.
@@ -40,7 +42,7 @@ impl TimerEvent {
     /// Returns the firing order among timers with the same deadline, as foca requires it.
     fn rank(&self) -> u8 {
         match self {
-            TimerEvent::Foca(Timer::SendIndirectProbe { .. }) => 0,
+            TimerEvent::Foca(Timer::SendIndirectProbe { .. }) | TimerEvent::NeighborProbeTimeout => 0,
             TimerEvent::Foca(Timer::ProbeRandomMember(_)) => 1,
             TimerEvent::Foca(_) => 3,
             TimerEvent::CheckTimeout(_) => 4,
@@ -134,6 +136,11 @@ impl Timers {
         self.paused_for += if self.tolerance_added { late } else { late + tolerance };
         self.tolerance_added = true;
         Some(late)
+    }
+
+    /// Drops the timers for `event`.
+    pub fn cancel(&mut self, event: &TimerEvent) {
+        self.queue.retain(|_, scheduled| scheduled != event);
     }
 
     /// Drops foca's timers. They are invalid for a new foca instance.

@@ -289,6 +289,7 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
     };
     assert!(value("peer_leader_age_seconds") > 0.0);
     assert!(value("peer_leader_changes_total") >= 1.0 && value("peer_local_health_multiplier") >= 1.0);
+    assert!(value("peer_links") >= 1.0);
     assert!(value("peer_suspicions_total") >= value("peer_suspicions_refuted_total"));
     assert!(value("peer_engine_call_seconds_sum{call=\"create\"}") > 0.0);
     for family in ["membership", "records"] {

@@ -47,6 +47,10 @@ pub struct IdleTraffic {
     pub messages: f64,
     /// Bytes sent for membership, for record replication and for the lease, in that order.
     pub parts: [f64; 3],
+    /// Handshakes started.
+    pub dials: f64,
+    /// The highest number of links that one node has at the end. This is not a rate.
+    pub max_links: usize,
 }
 
 fn plan(nodes: usize, seed: u64) -> Plan {
@@ -159,13 +163,17 @@ impl BenchCluster {
 
     /// Measures the traffic for `secs` seconds without operator requests.
     pub fn measure_idle_traffic(&mut self, secs: u64) -> IdleTraffic {
-        let before = self.world.cluster.net.traffic;
+        let (before, dials_before) = (self.world.cluster.net.traffic, self.world.cluster.net.dials);
         self.run(secs * SECOND);
         let after = self.world.cluster.net.traffic;
         let per_node_second = |n: u64| n as f64 / (secs * self.size() as u64) as f64;
         let messages = after.iter().zip(&before).map(|(a, b)| per_node_second(a.0 - b.0)).sum();
         let parts: [f64; 3] = std::array::from_fn(|n| per_node_second(after[n].1 - before[n].1));
-        IdleTraffic { bytes: parts.iter().sum(), messages, parts }
+        let (net, nodes) = (&self.world.cluster.net, &self.world.cluster.nodes);
+        let links_of = |from| (0..nodes.len()).filter(|to| net.is_open(nodes, from, *to, self.world.ctx.now)).count();
+        let max_links = (0..nodes.len()).map(links_of).max().unwrap_or(0);
+        let dials = per_node_second(net.dials - dials_before);
+        IdleTraffic { bytes: parts.iter().sum(), messages, parts, dials, max_links }
     }
 
     /// Estimates the memory used by one core's records. Uses a record's encoded length as the size

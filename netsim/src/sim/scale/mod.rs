@@ -96,7 +96,9 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
     record("simultaneous join: records replicated", format!("{records_secs:.1} s"));
     cluster.run(20_000_000);
     if is_selected("idle") {
-        record("idle traffic, bytes per node and second", format_idle_traffic(&cluster.measure_idle_traffic(20)));
+        let traffic = cluster.measure_idle_traffic(20);
+        record("idle traffic, bytes per node and second", format_idle_traffic(&traffic));
+        record("idle links of the node with the most", traffic.max_links.to_string());
     }
     // The simulated cores share equal records. A real node has its own copy, so add its size.
     let shared = cluster.record_bytes();

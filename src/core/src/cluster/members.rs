@@ -6,7 +6,6 @@ use crate::outbox::{Outbox, Writes};
 use peer_lease::Lease;
 use peer_membership::{Member, Membership};
 use peer_model::ids::NodeId;
-use peer_model::limits;
 use peer_model::node::Liveness;
 use peer_model::record::Key;
 use peer_model::time::MonoTime;
@@ -112,7 +111,7 @@ impl Members {
 
     /// Returns true if too many members are live for a node to push its records to all of them.
     pub fn is_large_cluster(&self) -> bool {
-        self.detector.live_count() > limits::MAX_DIRECT_PUSH_NODES
+        self.detector.is_large_cluster()
     }
 
     /// Returns how often this node has suspected another member.

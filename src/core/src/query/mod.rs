@@ -498,9 +498,20 @@ impl<'a> Query<'a> {
         self.cluster.members.removal_records(&self.cluster.store)
     }
 
+    /// Returns the nodes to which the driver should keep its links open: the neighbors and, on a
+    /// voter, the other voters, so that an election needs no handshake.
+    pub fn regular_peers(&self) -> BTreeSet<NodeId> {
+        let (me, voters) = (self.cluster.me(), &self.cluster.lease.voter_set().voters);
+        let other_voters = voters.iter().copied().filter(|voter| *voter != me && voters.contains(&me));
+        self.cluster.members.detector.neighbors().into_iter().chain(other_voters).collect()
+    }
+
     /// Returns statistics on failure detection and replication.
     pub fn health(&self) -> HealthView {
-        let present = self.cluster.members.others().filter(|m| m.liveness != Liveness::Down);
+        // Only the nodes that receive this node's pushes acknowledge them.
+        let peers = self.regular_peers();
+        let is_tracked = |node| !self.cluster.members.is_large_cluster() || peers.contains(&node);
+        let present = self.cluster.members.others().filter(|m| m.liveness != Liveness::Down && is_tracked(m.node));
         HealthView {
             suspicions: self.cluster.members.suspicions(),
             refuted: self.cluster.members.refuted(),
@@ -528,14 +539,14 @@ impl<'a> Query<'a> {
         self.cluster.members.detector.snapshot()
     }
 
-    /// Returns true if there are other live members and all of them have stored this node's latest
-    /// description.
+    /// Returns true if this node has neighbors and all of them have stored its latest description.
+    /// In a small cluster, all other live members are neighbors.
     pub fn is_description_replicated(&self) -> bool {
         let Some(description) = self.cluster.store.record(&Key::NodeDescription(self.cluster.me())) else {
             return false;
         };
-        let mut live = self.cluster.members.detector.members().filter(|m| m.liveness <= Liveness::Suspect).peekable();
-        live.peek().is_some() && live.all(|m| self.cluster.is_stored_on(m.node, description.seq))
+        let neighbors = self.cluster.members.detector.neighbors();
+        !neighbors.is_empty() && neighbors.into_iter().all(|node| self.cluster.is_stored_on(node, description.seq))
     }
 
     /// Returns the salt of the metrics token, or `None` if this node has not received the cluster's

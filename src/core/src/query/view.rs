@@ -215,7 +215,7 @@ pub struct HealthView {
     /// local health multiplier).
     pub local_health_multiplier: u32,
     /// For each other node that is not down, the number of this generation's writes that the node
-    /// has not acknowledged.
+    /// has not acknowledged. In a large cluster, lists only [`crate::Query::regular_peers`].
     pub replication_lags: Vec<(NodeId, u32)>,
 }
 

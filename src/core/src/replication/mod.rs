@@ -1,8 +1,9 @@
 //! Replication of records between members.
 //!
-//! New records are pushed to all nodes in a small cluster. In a large cluster they go to the voters
-//! and a few random nodes, which relay them. Periodic anti-entropy with a random node repairs any
-//! gaps. The store implements both exchanges. This module selects the peers and the times.
+//! New records are pushed to the voters and to this node's neighbors. In a small cluster, all nodes
+//! are neighbors. In a large cluster, each receiver relays the records to its own neighbors.
+//! Periodic anti-entropy with a random neighbor repairs any gaps. The store implements both
+//! exchanges. This module selects the peers and the times.
 
 mod anti_entropy;
 mod push;

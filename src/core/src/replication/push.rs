@@ -8,8 +8,6 @@ use peer_model::record::Record;
 use peer_model::time::MonoTime;
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
-use rand::rngs::ChaCha8Rng;
-use rand::seq::IteratorRandom;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,12 +32,9 @@ impl Pusher {
         self.relay_at
     }
 
-    /// Pushes new local records to all nodes. In a large cluster, pushes them to the voters and a
-    /// few random nodes, which relay them.
-    pub fn push(&self, records: Vec<Record>, cluster: &ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox) {
-        let live: Vec<NodeId> = cluster.members.reachable().collect();
-        let mut targets =
-            if live.len() <= limits::MAX_DIRECT_PUSH_NODES { live.into_iter().collect() } else { sample(live, rng) };
+    /// Pushes new local records to the voters and the neighbors.
+    pub fn push(&self, records: Vec<Record>, cluster: &ClusterState, outbox: &mut Outbox) {
+        let mut targets = BTreeSet::from_iter(cluster.members.detector.neighbors());
         targets.extend(cluster.lease.voter_set().voters.iter().filter(|v| **v != cluster.me()));
         push_to(&targets, records, &cluster.members, outbox);
     }
@@ -54,10 +49,10 @@ impl Pusher {
         self.relay_queue.extend(records.into_iter().map(Arc::unwrap_or_clone));
     }
 
-    /// Relays the queued records to a few random nodes if they are due.
-    pub fn relay(&mut self, members: &Members, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: MonoTime) {
+    /// Relays the queued records to the neighbors if they are due.
+    pub fn relay(&mut self, members: &Members, outbox: &mut Outbox, now: MonoTime) {
         if self.relay_at.take_if(|at| *at <= now).is_some() {
-            let targets = sample(members.reachable().collect(), rng);
+            let targets = BTreeSet::from_iter(members.detector.neighbors());
             push_to(&targets, std::mem::take(&mut self.relay_queue), members, outbox);
         }
     }
@@ -75,11 +70,4 @@ fn push_to(targets: &BTreeSet<NodeId>, records: Vec<Record>, members: &Members, 
             members.send_bytes(*node, false, bytes.clone(), outbox);
         }
     }
-}
-
-/// Selects ln(n) of n nodes at random, rounded up. If each node relays a new record to that many
-/// others, all but about one node receive it. Anti-entropy covers the rest.
-fn sample(nodes: Vec<NodeId>, rng: &mut ChaCha8Rng) -> BTreeSet<NodeId> {
-    let fan_out = (nodes.len().max(2) as f64).ln().ceil() as usize;
-    nodes.into_iter().sample(rng, fan_out).into_iter().collect()
 }

@@ -40,6 +40,7 @@ pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: Header
     sampled::cluster(&mut scrape, &snapshot);
     sampled::volumes(&mut scrape, &snapshot);
     sampled::health(&mut scrape, &health, &snapshot);
+    scrape.gauge("links", "Open QUIC connections to other nodes", dashboard.node_stats.link_count());
     dashboard.counters.add_to(&mut scrape);
     sampled::mesh(&mut scrape, &dashboard.mesh.view(), &snapshot);
     network::addresses(&mut scrape, &snapshot);

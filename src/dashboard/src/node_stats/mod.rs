@@ -145,6 +145,11 @@ impl NodeStats {
         }
     }
 
+    /// Returns the number of this node's links to other nodes.
+    pub fn link_count(&self) -> usize {
+        self.net.link_count()
+    }
+
     /// Returns the peer reachability as seen by this node.
     pub async fn local_peers(&self) -> io::Result<Vec<PeerReachability>> {
         let members = self.agent.query(|core| core.query().member_health()).await.map_err(io::Error::other)?;

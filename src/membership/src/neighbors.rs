@@ -1,0 +1,301 @@
+//! Neighbors: the bounded set of members that this node exchanges regular messages with.
+//!
+//! Every message needs a QUIC connection. If probes and gossip went to random members, each node
+//! would need a connection to every member, or a TLS handshake for every probe.
+//!
+//! In a small cluster, all live members are neighbors, and foca selects the recipients. In a large
+//! cluster, the alive members are placed on [`RINGS`] hash rings, as in Rapid (Suresh et al., 2018).
+//! A node's neighbors are its predecessor and its successor on each ring. This has three results:
+//!
+//! - Nodes with the same member table select each other, so both directions share a connection.
+//! - Each ring connects all members, so a message that every node relays reaches every node.
+//! - Each member is probed as often as with random probes. When a neighbor is suspect, the next
+//!   member on its ring replaces it, so the failure of many members is detected too.
+//!
+//! foca cannot restrict its choice of members. In a large cluster, this module therefore starts the
+//! probes in foca's place, and redirects foca's gossip. foca still holds all members, relays
+//! indirect probes, refutes suspicions and selects the updates to gossip.
+
+use super::identity::{self, Header, Identity, Timer};
+use super::push_pull::mix_wide;
+use super::timers::TimerEvent;
+use super::{Membership, foca_adapter};
+use peer_model::ids::NodeId;
+use peer_model::limits::MAX_DIRECT_PUSH_NODES;
+use peer_model::node::Liveness;
+use peer_model::wire::message::Message;
+use rand::seq::IteratorRandom;
+use std::collections::{BTreeSet, VecDeque};
+
+/// The number of hash rings. A node has up to two neighbors on each.
+const RINGS: u64 = 3;
+/// The maximum number of members other than neighbors that a node pings at once.
+const MAX_EXTRA_PINGS: usize = 8;
+
+/// The gossip packets of a direct probe. These packets are most of an idle cluster's traffic, so
+/// they omit foca's header. The connection already identifies both nodes.
+const PING: &[u8] = &[0];
+const ACK: &[u8] = &[1];
+
+/// Returns the neighbors of `me` in a cluster whose other live members are `members`.
+pub fn select_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
+    if members.len() <= MAX_DIRECT_PUSH_NODES { members.iter().copied().collect() } else { ring_neighbors(me, members) }
+}
+
+fn ring_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
+    let on_ring = |ring: u64| {
+        let position = |node: NodeId| mix_wide(mix_wide(0, ring.into()), node.as_u128());
+        let own_position = position(me);
+        let distances = members.iter().map(|node| (position(*node).wrapping_sub(own_position), *node));
+        [distances.clone().min(), distances.max()]
+    };
+    (0..RINGS).flat_map(on_ring).flatten().map(|(_, node)| node).collect()
+}
+
+/// The neighbors in a large cluster, and the probe of one of them.
+#[derive(Debug, Default)]
+pub(super) struct Neighbors {
+    /// The neighbors in the order of their next probes. They are selected again before each probe.
+    queue: VecDeque<NodeId>,
+    /// The number of gossip packets so far. It selects the next recipient.
+    gossip_count: usize,
+    /// The member that has not yet answered the current probe, as it was when the probe started.
+    unanswered: Option<identity::Member>,
+}
+
+impl Neighbors {
+    /// Ends the current probe successfully if `node` is its target.
+    pub fn record_answer(&mut self, node: NodeId) {
+        self.unanswered.take_if(|member| member.id().node == node);
+    }
+}
+
+impl Membership {
+    /// Returns true if there are too many live members for all of them to be neighbors.
+    pub fn is_large_cluster(&self) -> bool {
+        self.table.live_count() > MAX_DIRECT_PUSH_NODES
+    }
+
+    /// Returns the live members that receive this node's regular messages, sorted by id.
+    pub fn neighbors(&self) -> Vec<NodeId> {
+        if !self.is_large_cluster() {
+            return self.live_members();
+        }
+        let mut neighbors: Vec<NodeId> = self.neighbors.queue.iter().copied().filter(|n| self.is_live(*n)).collect();
+        neighbors.sort_unstable();
+        neighbors
+    }
+
+    /// Returns true if [`Membership::neighbors`] contains `node`.
+    pub fn is_neighbor(&self, node: NodeId) -> bool {
+        self.is_live(node) && (!self.is_large_cluster() || self.neighbors.queue.contains(&node))
+    }
+
+    fn is_live(&self, node: NodeId) -> bool {
+        self.table.liveness(node).is_some_and(|liveness| liveness < Liveness::Away)
+    }
+
+    fn live_members(&self) -> Vec<NodeId> {
+        self.table.iter().filter(|(_, info)| info.liveness < Liveness::Away).map(|(node, _)| node).collect()
+    }
+
+    /// Selects the neighbors at once if a large cluster has none, instead of before the next probe.
+    pub(super) fn ensure_neighbors(&mut self) {
+        if !self.is_large_cluster() {
+            self.neighbors = Neighbors::default();
+        } else if !self.neighbors.queue.iter().any(|node| self.is_live(*node)) {
+            self.refresh_neighbors();
+        }
+    }
+
+    /// Selects the neighbors again. A new neighbor is pinged now and probed last, so that the TLS
+    /// handshake does not count against a probe's timeout.
+    fn refresh_neighbors(&mut self) {
+        // A suspect needs no more probes, and would probably not relay gossip.
+        let alive = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Alive).map(|(node, _)| node);
+        let mut selected = ring_neighbors(self.me.node, &alive.collect::<Vec<_>>());
+        self.neighbors.queue.retain(|node| selected.remove(node));
+        for node in selected {
+            self.neighbors.queue.push_back(node);
+            self.send_packet(node, PING.to_vec());
+        }
+    }
+
+    /// Ends the current probe and starts the next one. Replaces foca's handling of `probe_timer`.
+    pub(super) fn probe_next_neighbor(&mut self, probe_timer: Timer) {
+        // A member that has restarted or refuted a suspicion since the probe started is running.
+        let failed = self.neighbors.unanswered.take().filter(|probed| {
+            let current = self.swim.find(probed.id().node);
+            current.is_some_and(|member| (member.id(), member.incarnation()) == (probed.id(), probed.incarnation()))
+        });
+        if self.is_isolated() {
+            // All neighbors may be on the other side of a partition. Without a message from another
+            // member, this node would mark all members as down.
+            for node in self.live_members().into_iter().sample(&mut self.rng, MAX_EXTRA_PINGS) {
+                self.send_packet(node, PING.to_vec());
+            }
+        }
+        self.update_local_health(failed.is_some());
+        if let Some(member) = failed {
+            self.mark_suspect(member.id().node);
+        }
+        self.refresh_neighbors();
+        let multiplier = self.suspicions.local_health_multiplier();
+        self.timers.schedule(TimerEvent::Foca(probe_timer), self.config.probe_period * multiplier, self.now);
+        let Some(node) = self.neighbors.queue.pop_front() else { return };
+        self.neighbors.queue.push_back(node);
+        self.neighbors.unanswered = self.swim.find(node).cloned();
+        self.send_packet(node, PING.to_vec());
+        self.timers.schedule(TimerEvent::NeighborProbeTimeout, self.config.probe_rtt * multiplier, self.now);
+    }
+
+    /// Repeats an unanswered probe through other neighbors, and checks the member directly.
+    pub(super) fn probe_neighbor_indirectly(&mut self) {
+        let Some(target) = self.neighbors.unanswered.as_ref().map(|member| member.id().clone()) else { return };
+        let others = self.neighbors().into_iter().filter(|node| *node != target.node);
+        for node in others.sample(&mut self.rng, foca_adapter::INDIRECT_PROBES.get()) {
+            let Some(dst) = self.identity_of(node) else { continue };
+            let message = foca::Message::PingReq { target: target.clone(), probe_number: 0 };
+            let header = Header { src: self.me.clone(), src_incarnation: self.swim.incarnation(), dst, message };
+            self.send_packet(node, identity::encode_packet(&header, &[]));
+        }
+        self.start_check(target.node);
+    }
+
+    /// Handles `packet` if it belongs to a direct probe. Returns false for any other packet.
+    pub(super) fn handle_probe_packet(&mut self, from: NodeId, packet: &[u8]) -> bool {
+        if packet != PING && packet != ACK {
+            return false;
+        }
+        self.on_direct_message(from);
+        if packet == PING {
+            self.send_packet(from, ACK.to_vec());
+            self.notify_if_marked_down(from);
+        } else if self.neighbors.unanswered.is_none() {
+            // Avoid a wakeup.
+            self.timers.cancel(&TimerEvent::NeighborProbeTimeout);
+        }
+        true
+    }
+
+    /// Returns the recipient and the bytes for one of foca's packets. In a large cluster, gossip
+    /// goes to the neighbors in turn. An update is sent more often than there are neighbors, so
+    /// each of them receives it.
+    pub(super) fn redirect_gossip(&mut self, to: Identity, packet: Vec<u8>) -> (Identity, Vec<u8>) {
+        if !self.is_large_cluster() {
+            return (to, packet);
+        }
+        let Some(view) = identity::peek(&packet).ok().filter(|view| view.header.message == foca::Message::Gossip)
+        else {
+            return (to, packet);
+        };
+        let neighbors = self.neighbors();
+        self.neighbors.gossip_count = self.neighbors.gossip_count.wrapping_add(1);
+        let next = self.neighbors.gossip_count.checked_rem(neighbors.len()).and_then(|index| neighbors.get(index));
+        let Some(dst) = next.and_then(|node| self.identity_of(*node)) else { return (to, packet) };
+        let header = Header { dst, ..view.header.clone() };
+        let redirected = identity::encode_packet(&header, &view.updates());
+        (header.dst, redirected)
+    }
+
+    /// Pings some live members that failed a check. A member that is not a neighbor sends no regular
+    /// messages, so it would otherwise count as unresponsive forever.
+    pub(super) fn ping_unresponsive_members(&mut self) {
+        let unresponsive = self.table.iter().filter(|(_, info)| info.unresponsive && info.liveness == Liveness::Alive);
+        for node in unresponsive.map(|(node, _)| node).sample(&mut self.rng, MAX_EXTRA_PINGS) {
+            self.send_packet(node, PING.to_vec());
+        }
+    }
+
+    /// Pings a member that has become alive if it failed a check before.
+    pub(super) fn ping_if_unresponsive(&mut self, node: NodeId) {
+        if self.is_unresponsive(node) {
+            self.send_packet(node, PING.to_vec());
+        }
+    }
+
+    fn identity_of(&self, node: NodeId) -> Option<Identity> {
+        self.table.get(node).map(|info| Identity::new(node, info.addr, info.generation))
+    }
+
+    fn send_packet(&mut self, to: NodeId, packet: Vec<u8>) {
+        self.send_message(to, Message::Gossip(packet), true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::harness::{SEC, Sim, id};
+    use super::*;
+
+    #[test]
+    fn neighbors_are_bounded_mutual_and_connect_all_members() {
+        for count in [34, 100, 500] {
+            let neighbors_of = |me| select_neighbors(me, &(0..count).map(id).filter(|n| *n != me).collect::<Vec<_>>());
+            let (mut reached, mut hops) = (BTreeSet::from([id(0)]), 0);
+            while reached.len() < count {
+                reached.extend(reached.clone().into_iter().flat_map(neighbors_of));
+                hops += 1;
+                assert!(hops <= 6, "{count} nodes");
+            }
+            for node in reached {
+                let neighbors = neighbors_of(node);
+                assert!((2..=6).contains(&neighbors.len()));
+                assert!(neighbors.into_iter().all(|neighbor| neighbors_of(neighbor).contains(&node)));
+            }
+        }
+    }
+
+    fn neighbor_indexes(sim: &Sim, node: usize) -> Vec<usize> {
+        let neighbors = sim.nodes[node].membership.neighbors();
+        (0..sim.nodes.len()).filter(|n| neighbors.contains(&id(*n))).collect()
+    }
+
+    #[test]
+    fn node_that_crashes_with_all_its_neighbors_is_detected() {
+        let mut sim = Sim::joined(60, 1);
+        let mut crashed = neighbor_indexes(&sim, 0);
+        crashed.push(0);
+        crashed.iter().for_each(|n| sim.crash(*n));
+        let survivors: Vec<usize> = (0..60).filter(|n| !crashed.contains(n)).collect();
+        let is_known = |sim: &Sim, n: &usize| survivors.iter().all(|s| sim.liveness(*s, *n) == Some(Liveness::Down));
+        assert!(sim.run_until(10 * SEC, |sim| crashed.iter().all(|n| is_known(sim, n))));
+        assert!(sim.reports.iter().all(|report| crashed.contains(&report.target)));
+    }
+
+    #[test]
+    fn node_that_loses_all_its_neighbors_stays_in_the_cluster() {
+        for seed in 0..3 {
+            let mut sim = Sim::joined(60, seed);
+            let crashed = neighbor_indexes(&sim, 0);
+            crashed.iter().for_each(|n| sim.crash(*n));
+            sim.run(20 * SEC);
+            assert!(sim.all_alive() && sim.nodes[0].rejoins == 0, "seed {seed}");
+            assert!(sim.reports.iter().all(|report| crashed.contains(&report.target)), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn sides_of_large_cluster_detect_partition_and_merge() {
+        let mut sim = Sim::joined(50, 1);
+        (35..50).for_each(|n| sim.side[n] = 1);
+        sim.run(10 * SEC);
+        assert!((0..50).all(|n| sim.nodes[n].membership.live_count() == if n < 35 { 34 } else { 14 }));
+        assert!(sim.reports.iter().all(|r| r.to != Liveness::Down || sim.side[r.observer] != sim.side[r.target]));
+        sim.side.fill(0);
+        sim.run(10 * SEC);
+        assert!(sim.all_alive());
+        let is_responsive = |sim: &Sim| sim.nodes.iter().all(|n| n.membership.member_health().all(|m| !m.unresponsive));
+        assert!(sim.run_until(10 * SEC, is_responsive));
+    }
+
+    #[test]
+    fn indirect_probes_prevent_suspicion_of_unreachable_neighbor() {
+        let mut sim = Sim::joined(40, 1);
+        let neighbor = neighbor_indexes(&sim, 0)[0];
+        sim.cut = vec![(0, neighbor), (neighbor, 0)];
+        sim.run(20 * SEC);
+        assert!(sim.reports.is_empty());
+        assert!(sim.nodes[0].membership.is_unresponsive(id(neighbor)));
+    }
+}
