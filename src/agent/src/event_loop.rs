@@ -225,7 +225,9 @@ impl EventLoop {
     }
 
     /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
+    /// Also updates the set of links that stay open.
     fn check_condition(&mut self) {
+        self.drivers.net.keep_links(self.core.query().regular_peers());
         if let Some(addr) = self.drivers.address.check(&self.drivers.dir, &Host) {
             self.drivers.net.reconnect();
             self.drivers.router.iter().for_each(|router| router.set_address(addr));
@@ -286,7 +288,7 @@ impl EventLoop {
     }
 
     /// Passes an incoming stream to the handler that its first byte selects.
-    fn dispatch_stream(&self, from: NodeId, send: quinn::SendStream, mut recv: quinn::RecvStream) {
+    fn dispatch_stream(&self, from: NodeId, send: peer_transport::SendStream, mut recv: peer_transport::RecvStream) {
         let (mesh, StreamHandlers { logs, node_stats, probes, volumes }) =
             (self.drivers.mesh.clone(), self.drivers.streams.clone());
         tokio::spawn(async move {
