@@ -34,7 +34,7 @@ pub const MAX_MEMBERS: usize = 4_096;
 pub const MAX_DIRECT_PUSH_NODES: usize = 32;
 /// Maximum number of replicas of one service. The leader schedules them in one step, which takes
 /// about 30 ms per 1,000 tasks and must be much shorter than the lease.
-pub const MAX_REPLICAS: u64 = 5_000;
+pub const MAX_REPLICAS: u64 = 10_000;
 /// Maximum number of completions of one job.
 pub const MAX_JOB_COMPLETIONS: u64 = 50_000;
 /// Maximum product of a service's replicas and the size of its spec. The leader and the workers

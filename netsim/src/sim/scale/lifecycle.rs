@@ -1,9 +1,9 @@
 //! A fixed workload for counting instructions (`netsim lifecycle`).
 //!
-//! Three real cores deploy services with a published port and a network, update them, drain a node
-//! and remove the services. The drivers respond at once and check no invariant, so the cores execute
-//! nearly all instructions. The number of concurrent changes is the same at every size. The cost per
-//! task therefore grows only if handling one change visits other tasks or services.
+//! Three real cores deploy services with a published port and a network, update and inspect them,
+//! drain a node and remove the services. The drivers respond at once and check no invariant, so the
+//! cores execute nearly all instructions. The number of concurrent updates is the same at every size.
+//! The cost per task therefore grows only if handling one change visits other tasks or services.
 
 use super::scheduler_bench::{boot_config, clock_at, engine_info, id, member_entry};
 use crate::sim::clock::{MS, SECOND};
@@ -17,6 +17,7 @@ use peer_model::network::{NetworkSupport, NodeNetwork};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use std::collections::{BTreeMap, VecDeque};
+use std::hint::black_box;
 use std::net::IpAddr;
 
 const NODES: usize = 3;
@@ -104,6 +105,7 @@ pub fn run(services: usize, replicas: usize) -> Result<(), LifecycleError> {
             cluster.request(Request::UpdateService { id, version: None, spec_json, auth: None });
         }
         cluster.run_until("updating", |cluster| cluster.running("app:2") == done * replicas)?;
+        batch.iter().for_each(|n| cluster.inspect_service(&format!("s{n}")));
     }
     let (drained, availability) = (NODES - 1, Some(Availability::Drain));
     cluster.request(Request::UpdateNode { id: id(drained), version: None, availability, labels: None, name: None });
@@ -141,6 +143,15 @@ impl Cluster {
 
     fn running(&self, image: &str) -> usize {
         self.running.get(image).copied().unwrap_or(0)
+    }
+
+    /// Runs the queries of a client that inspects a service and then each of its tasks.
+    fn inspect_service(&self, name: &str) {
+        let query = self.nodes[1].core.query();
+        for service in query.find_services(name) {
+            black_box(query.service(service));
+            query.task_ids_of(service).for_each(|task| drop(black_box(query.tasks_by_id([task]))));
+        }
     }
 
     fn request(&mut self, request: Request) {

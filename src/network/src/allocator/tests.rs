@@ -49,6 +49,13 @@ impl Records {
 
     /// Runs one plan and stores its result. Returns true if a record changed.
     fn plan(&mut self, allocator: &mut Allocator) -> bool {
+        self.run(allocator, None).unwrap()
+    }
+
+    /// Runs the allocator on all tasks, or only on the task with this index. Returns whether a record
+    /// changed, or `None` if the allocator needs all tasks.
+    fn run(&mut self, allocator: &mut Allocator, only: Option<usize>) -> Option<bool> {
+        let range = only.map_or(0..self.tasks.len(), |index| index..index + 1);
         let (mut subnets, mut blocks, mut virtual_ips) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for value in self.values.values() {
             match value {
@@ -74,7 +81,7 @@ impl Records {
         };
         let needs =
             ServiceNeeds { networks: self.attached.clone(), needs_virtual_ips: true, publishes: self.publishes };
-        let planned = self.tasks.iter().map(|(task, node)| PlannedTask {
+        let planned = self.tasks[range.clone()].iter().map(|(task, node)| PlannedTask {
             task: Cow::Owned(match task.node {
                 Some(_) => task.clone(),
                 None => Task { node: Some(*node), message: String::new(), ..task.clone() },
@@ -83,9 +90,16 @@ impl Records {
             new_networks: task.node.is_none().then(|| self.attached.clone()),
         });
         let mut planned: Vec<_> = planned.collect();
-        let writes = allocator.allocate(&input, &BTreeMap::from([(SERVICE, Some(needs))]), &mut planned, WallTime(9));
+        let services = BTreeMap::from([(SERVICE, Some(needs))]);
+        let writes = if only.is_some() {
+            let stored = BTreeMap::from([(SERVICE, input.virtual_ips.get(&SERVICE).copied())]);
+            let changes = Changes { services: stored, deleted_tasks: Vec::new() };
+            allocator.update(&changes, &services, &mut planned, WallTime(9))?
+        } else {
+            allocator.allocate(&input, &services, &mut planned, WallTime(9))
+        };
         let mut changed = !writes.is_empty();
-        for ((task, _), planned) in self.tasks.iter_mut().zip(planned) {
+        for ((task, _), planned) in self.tasks[range].iter_mut().zip(planned) {
             changed |= std::mem::replace(task, planned.task.into_owned()) != *task;
         }
         for (key, value) in writes {
@@ -94,7 +108,7 @@ impl Records {
                 None => _ = self.values.remove(&key),
             }
         }
-        changed
+        Some(changed)
     }
 
     /// Runs a plan as a new leader, and checks that a second plan changes nothing.
@@ -258,4 +272,29 @@ proptest! {
         }
         prop_assert!(records.tasks.iter().all(|(task, _)| task.desired.is_live()));
     }
+}
+
+#[test]
+fn update_reuses_freed_addresses_and_declines_full_network() {
+    let mut records = Records::with_nodes(2);
+    let network = records.add_network("small", &subnet_field("10.9.0.0/29"));
+    let mut allocator = Allocator::new(1);
+    records.plan(&mut allocator);
+    // The network has room for three tasks besides its virtual IP.
+    for index in 0..20 {
+        records.add_tasks(1);
+        assert_eq!(records.run(&mut allocator, Some(index)), Some(true));
+        if let Some(old) = index.checked_sub(2) {
+            records.tasks[old].0.desired = DesiredState::Shutdown;
+            records.finished.insert(records.tasks[old].0.id);
+            assert_eq!(records.run(&mut allocator, Some(old)), Some(false));
+        }
+        assert!(!records.clone().plan(&mut allocator.clone()), "a complete run changed a record");
+    }
+    records.add_tasks(2);
+    assert_eq!(records.run(&mut allocator, Some(20)), Some(true));
+    assert_eq!(records.run(&mut allocator, Some(21)), None);
+    records.plan(&mut allocator);
+    assert_eq!(records.pending_reasons().len(), 1);
+    assert_eq!(records.addresses(network).into_iter().collect::<BTreeSet<_>>().len(), 4);
 }

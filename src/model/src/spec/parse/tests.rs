@@ -358,7 +358,7 @@ fn invalid_value_error_names_its_field() {
         ("Mode", json!({"Replicated": {}, "Global": {}}), "", "expected only one"),
         ("Mode.Global", json!(true), "", "expected an object, found a boolean"),
         ("Mode.Replicated.Replicas", json!(-1), "", "-1 is negative"),
-        ("Mode.Replicated.Replicas", json!(5_001), "", "5001 is too large: expected at most 5000"),
+        ("Mode.Replicated.Replicas", json!(10_001), "", "10001 is too large: expected at most 10000"),
         ("Mode.Replicated.Replicas", json!(1.5), "", "expected a whole number, found 1.5"),
         ("Mode.Replicated.Replicas", json!("2"), "", "expected a whole number, found a string"),
         ("UpdateConfig.Parallelism", json!(-1), "", "negative"),
