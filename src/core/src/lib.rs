@@ -47,6 +47,7 @@ mod tests;
 pub mod trace;
 
 pub use boot::BootError;
+pub use peer_membership::select_neighbors;
 pub use query::{Query, view};
 
 use cluster::{ClusterState, StoreExt};
@@ -57,7 +58,6 @@ use peer_membership::MembersPart;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::Liveness;
-use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Term, Value};
 use peer_model::time::{MonoTime, Now};
 use peer_model::voter_set::VoterSet;
@@ -237,7 +237,7 @@ impl Core {
             progressed = true;
         }
         while let Some(output) = self.cluster.members.detector.poll_output() {
-            self.on_membership(output, now);
+            self.on_membership(output);
             progressed = true;
         }
         self.cluster.members.update_lease(&mut self.cluster.lease, now.mono);
@@ -321,7 +321,7 @@ impl Core {
             self.routes.mark_members_dirty();
             cluster.update_heartbeat_peers(now.mono);
         }
-        replication.push.relay(&cluster.members, rng, outbox, now.mono);
+        replication.push.relay(&cluster.members, outbox, now.mono);
         self.deregistrations.send_requests(&cluster.store, &cluster.members, &local.worker, outbox, now);
         self.shutdown.check(has_writes, &cluster.members, local, outbox, now.mono);
     }
@@ -444,14 +444,14 @@ impl Core {
         }
     }
 
-    fn on_membership(&mut self, output: peer_membership::Output, now: Now) {
+    fn on_membership(&mut self, output: peer_membership::Output) {
         use peer_membership::Output;
         let (members, outbox) = (&mut self.cluster.members, &mut self.outbox);
         match output {
             Output::Send { to, addr, message, datagram } => {
                 members.send_gossip(Effect::Send { to, addr, datagram, bytes: codec::encode(&message) }, outbox);
             }
-            Output::Changed { node, from, to } => self.on_liveness(node, from, to, now),
+            Output::Changed { node, from, to } => self.on_liveness(node, from, to),
             Output::NewGeneration(generation) => members.persist_generation(generation, Vec::new(), outbox),
             Output::AddrChanged { node, .. } | Output::ReachabilityChanged(node) => {
                 self.routes.node_changed(node, &self.cluster.store);
@@ -459,16 +459,17 @@ impl Core {
         }
     }
 
-    fn on_liveness(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness, now: Now) {
+    fn on_liveness(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
         let ClusterState { store, members, .. } = &mut self.cluster;
         members.liveness_changed(node, from, to);
         self.changes.liveness_changed(node);
         self.routes.node_changed(node, store);
-        self.leader.schedule_full_plan();
+        self.leader.liveness_changed();
         let was_up = matches!(from, Some(Liveness::Alive | Liveness::Suspect));
-        if to == Liveness::Alive && !was_up {
+        // Gossip may first report a new or returning member as suspect.
+        if to <= Liveness::Suspect && !was_up {
             self.outbox.notice(Notice::NodeUp(node));
-            self.replication.anti_entropy.node_up(node, store, members, &mut self.rng, now.mono);
+            replication::AntiEntropy::node_up(node, store, members);
         } else if to == Liveness::Down {
             self.deregistrations.node_gone(node);
             self.outbox.notice(Notice::NodeDown(node));
@@ -569,9 +570,7 @@ impl Core {
         match output {
             Output::Persist(writes) => drop(self.outbox.persist(writes)),
             Output::Send { to, message } => self.cluster.members.send(to, &message, &mut self.outbox),
-            Output::Push(records) => {
-                self.replication.push.push(records, &self.cluster, &mut self.rng, &mut self.outbox)
-            }
+            Output::Push(records) => self.replication.push.push(records, &self.cluster, &mut self.outbox),
             Output::Changed(key) => self.on_record_changed(key, now),
             Output::DiskRollback { local_number, peer_number } => {
                 self.outbox.warn(format!(
@@ -603,6 +602,7 @@ impl Core {
             ..
         } = self;
         self.changes.record_changed(&key);
+        leader.record_changed(&key);
         if let Some(record) = store.record(&key).filter(|record| record.stamp.term != Term::ZERO) {
             lease.observe_term(record.stamp.term, now.mono);
         }
@@ -611,28 +611,12 @@ impl Core {
         }
         local.record_changed(&key, store);
         match key {
-            Key::Task(id) => {
-                let (old_service, new_service) = (routes.service_of(id), store.task(id).map(|t| t.service));
-                routes.task_changed(id, store);
-                leader.recheck_permits();
-                leader.schedule_plan(old_service.into_iter().chain(new_service));
-            }
-            Key::TaskStatus(id) => {
-                leader.schedule_plan(routes.service_of(id));
-                routes.task_changed(id, store);
-            }
-            Key::Service(id) => {
-                routes.service_changed(id);
-                leader.schedule_plan([id]);
-            }
-            Key::Rollout(service) => {
-                leader.schedule_plan([service]);
-                // An automatic rollback changes the service's aliases.
-                routes.service_names_changed(service);
-            }
+            Key::Task(id) | Key::TaskStatus(id) => routes.task_changed(id, store),
+            Key::Service(id) => routes.service_changed(id),
+            // An automatic rollback changes the service's aliases.
+            Key::Rollout(service) | Key::VirtualIps(service) => routes.service_names_changed(service),
             Key::Revision(service, revision) => {
-                leader.schedule_plan([service]);
-                specs.load(service, revision, store, outbox);
+                specs.revision_changed(service, revision, store, outbox);
                 // The revision contains the service's aliases and the options for its ports.
                 routes.service_changed(service);
             }
@@ -642,37 +626,14 @@ impl Core {
                     self.description.write(store, now);
                 }
                 routes.node_records_changed(node);
-                leader.schedule_full_plan();
             }
-            Key::NodeSpec(node) => {
-                leader.schedule_full_plan();
-                self.check_removal(node, now);
-            }
+            Key::NodeSpec(node) => self.check_removal(node, now),
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
-            Key::Object(kind, _) => {
-                if kind == ObjectKind::Network {
-                    leader.schedule_plan([]);
-                }
-            }
-            Key::TaskHistoryLimit => leader.schedule_full_plan(),
-            Key::MetricsSalt | Key::RebalancePolicy | Key::SwarmSettings | Key::NodeName(_) => {}
-            Key::Volume(_) => leader.schedule_full_plan(),
-            Key::Rebalance(service) => leader.schedule_plan([service]),
-            Key::Cluster | Key::NetworkSettings | Key::IngressNetwork => {
-                routes.networks_changed();
-                leader.schedule_plan([]);
-            }
-            Key::Subnet(_) => {
-                routes.networks_changed();
-                leader.schedule_plan([]);
-            }
-            Key::VirtualIps(service) => {
-                routes.service_names_changed(service);
-                leader.schedule_plan([]);
-            }
+            Key::Object(..) | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => {}
+            Key::TaskHistoryLimit | Key::MetricsSalt | Key::SwarmSettings | Key::NodeName(_) => {}
+            Key::Cluster | Key::NetworkSettings | Key::IngressNetwork | Key::Subnet(_) => routes.networks_changed(),
             Key::NodeBlocks(node) | Key::Attachments(node) => {
                 routes.node_records_changed(node);
-                leader.schedule_plan([]);
                 if node == members.me() {
                     // After a disk rollback, a record of an earlier generation may arrive.
                     self.description.write_attachments(store, now);

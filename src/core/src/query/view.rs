@@ -215,7 +215,7 @@ pub struct HealthView {
     /// local health multiplier).
     pub local_health_multiplier: u32,
     /// For each other node that is not down, the number of this generation's writes that the node
-    /// has not acknowledged.
+    /// has not acknowledged. In a large cluster, lists only [`crate::Query::regular_peers`].
     pub replication_lags: Vec<(NodeId, u32)>,
 }
 
@@ -263,8 +263,6 @@ pub struct ClusterView {
     pub conflicts: Vec<String>,
     /// The number of received records that the store has rejected.
     pub rejected_records: u64,
-    /// The tasks assigned to the local node.
-    pub local_tasks: Vec<TaskId>,
 }
 
 /// The replication progress of a write that a majority of the voters has not acknowledged. Displays
