@@ -11,7 +11,7 @@ use crate::sim::plan::{NetworkAttachment, NetworkParams, ServiceParams};
 use crate::sim::spec;
 use peer_core::Core;
 use peer_core::io::{Effect, Event, MeshEvent, NetworkEvent, Request, RequestId};
-use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer};
+use peer_model::engine::{ContainerState, ContainersByTask, EngineEvent, EngineOp, Health, ObservedContainer};
 use peer_model::ids::{ClusterId, ServiceId};
 use peer_model::network::{NetworkSupport, NodeNetwork};
 use peer_model::node::Availability;
@@ -25,7 +25,7 @@ const NODES: usize = 3;
 const BATCH: usize = 10;
 /// The number of services that publish a port. The cluster has a limit.
 const PUBLISHED_SERVICES: usize = 10;
-/// The time from an engine operation to the next listing of all containers, as in a real agent.
+/// The time from an engine operation to the next report of the containers, as in a real agent.
 const LIST_DELAY_US: u64 = 25 * MS;
 /// The simulated time that one step of the workload may take.
 const TIMEOUT_US: u64 = 600 * SECOND;
@@ -50,6 +50,8 @@ struct Node {
     containers: BTreeMap<String, (ObservedContainer, String)>,
     /// When the engine's next listing is due.
     list_at: Option<u64>,
+    /// The changes that the next listing reports. Each task has at most one container.
+    changes: ContainersByTask,
     /// The number of running containers.
     running: usize,
 }
@@ -133,7 +135,13 @@ impl Cluster {
             boot.network = NetworkSupport::Available(network);
             let mut core = Core::boot(boot, clock_at(0))?;
             core.enable_event_recording(clock_at(0));
-            cluster.nodes.push(Node { core, containers: BTreeMap::new(), list_at: None, running: 0 });
+            cluster.nodes.push(Node {
+                core,
+                containers: BTreeMap::new(),
+                list_at: None,
+                changes: BTreeMap::new(),
+                running: 0,
+            });
             cluster.queue.push_back((n, Event::Engine(EngineEvent::Reachable(engine_info()))));
             cluster.queue.push_back((n, Event::Engine(EngineEvent::Observed(Vec::new()))));
         }
@@ -176,8 +184,8 @@ impl Cluster {
                     self.handle(n, Event::Wake)?;
                 }
                 if self.nodes[n].list_at.take_if(|at| *at <= self.now).is_some() {
-                    let listing = self.nodes[n].containers.values().map(|(container, _)| container.clone());
-                    self.queue.push_back((n, Event::Engine(EngineEvent::Observed(listing.collect()))));
+                    let changes = std::mem::take(&mut self.nodes[n].changes);
+                    self.queue.push_back((n, Event::Engine(EngineEvent::Changed(changes))));
                 }
             }
         }
@@ -232,6 +240,7 @@ impl Cluster {
                     named_resources: String::new(),
                     bound_ports: Vec::new(),
                 };
+                node.changes.insert(plan.task, vec![container.clone()]);
                 node.containers.insert(plan.name.clone(), (container, plan.spec.container.image.clone()));
                 return;
             }
@@ -239,12 +248,16 @@ impl Cluster {
             EngineOp::Stop { name, .. } => {
                 (name, ContainerState::Exited { code: 0, error: String::new(), at: clock_at(self.now).wall })
             }
-            EngineOp::Remove { name } => return drop(node.containers.remove(&name)),
+            EngineOp::Remove { name } => {
+                node.changes.extend(node.containers.remove(&name).map(|(container, _)| (container.task, Vec::new())));
+                return;
+            }
             EngineOp::Pull { .. } | EngineOp::Probe { .. } | EngineOp::List => return,
         };
         let Some((container, image)) = node.containers.get_mut(&name) else { return };
         let was_running = is_running(container);
         container.state = state;
+        node.changes.insert(container.task, vec![container.clone()]);
         for count in [self.running.entry(image.clone()).or_default(), &mut node.running] {
             *count = *count + usize::from(is_running(container)) - usize::from(was_running);
         }
