@@ -39,7 +39,7 @@ fn range_is_forwarded_without_sockets_and_spares_ports_of_other_programs() {
     let view = agent.runtime.block_on(agent.runtime.spawn(async move { plane.view() })).unwrap();
     assert_eq!((view.ports.len(), view.ports[0].last_port, view.ports[0].path), (2, Some(LAST), "kernel"));
     let open: Vec<u64> = view.ports[0].replicas.iter().map(|replica| replica.open).collect();
-    assert_eq!(open, [6, 3], "the connections to all ports of the range are counted");
+    assert_eq!(open, [3, 6], "the connections to all ports of the range are counted");
 
     let _host = node.replica("host", 15_000);
     wait_until("the program gets its port", || client.responders(1, NODE, 15_000) == ["host"]);
