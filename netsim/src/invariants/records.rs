@@ -1,6 +1,6 @@
 //! Invariants of the replicated store.
 //!
-//! - S2: the version of a key on a node never decreases.
+//! - S2: the version of a key on a node never decreases, unless its tombstone was released.
 //! - S3: an acknowledged write is present, or a later write has replaced it.
 //! - S4: a deleted record never reappears, and its tombstone is not collected early.
 //! - S6: hybrid logical clock (HLC) timestamps are bounded by the node's wall clock.
@@ -10,7 +10,7 @@ use super::Violation;
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
 use peer_model::invariants::status_moves_forward;
-use peer_model::record::{Hlc, Key, Stamp, Value};
+use peer_model::record::{Hlc, Key, Record, Stamp, Value};
 use peer_model::task::TaskStatus;
 use peer_model::time::WallTime;
 
@@ -21,6 +21,12 @@ pub type Version = (bool, Stamp);
 /// Returns the version of a record with this value and stamp.
 pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
     (matches!(value, Some(Value::NodeSpec(spec)) if spec.removed), stamp)
+}
+
+/// Returns the version of a record. Unlike [`version`], it also recognizes the tombstones of a removed
+/// node as final.
+pub fn version_of(record: &Record) -> Version {
+    (record.is_final(), record.stamp)
 }
 
 /// The latest version of each key seen on one node: either in memory during one generation, or on
@@ -51,6 +57,15 @@ impl VersionHistory {
         }
         *state = KeyState { version: current, tombstone, collected: false };
         None
+    }
+
+    /// Like [`VersionHistory::observe`], for a whole record. `is_released` returns true if a release
+    /// allows the record to follow a version with the given stamp.
+    pub fn observe_record(&mut self, record: &Record, is_released: impl Fn(Stamp) -> bool) -> Option<Violation> {
+        if let Some(state) = self.0.get_mut(&record.key).filter(|state| is_released(state.version.1)) {
+            state.version = version_of(record);
+        }
+        self.observe(&record.key, version_of(record), record.value.is_none())
     }
 
     /// Checks that `key`, which the node no longer has, was allowed to disappear. See

@@ -278,7 +278,7 @@ impl Cluster {
             }
             Effect::Reply { id, reply } => self.requests.handle_reply(ctx, &self.nodes, &mut self.check, n, id, reply),
             Effect::Ban(nodes) => {
-                self.nodes[n].banned = nodes;
+                self.nodes[n].banned.extend(nodes);
                 self.net.close_banned(ctx, &self.nodes, n);
             }
             Effect::Notice(notice) => self.handle_notice(ctx, n, notice),

@@ -4,6 +4,7 @@ use netsim::sim::exemptions::Exemption;
 use netsim::sim::generate::{Profile, RunSize, generate_plan};
 use netsim::sim::plan::{Change, Fault, Op, Plan, PlannedFault, PlannedOp, ServiceParams};
 use netsim::sim::run::{TraceLevel, run};
+use netsim::sim::scale::churn::{self, Churn, StateSize};
 use netsim::sim::scale::cluster::BenchCluster;
 use netsim::sim::trace::TimelineEvent;
 use std::path::Path;
@@ -94,6 +95,37 @@ fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {
         traffic
     });
     assert!(large.bytes < 1.3 * small.bytes, "{small:?} and {large:?}");
+}
+
+#[test]
+fn removed_nodes_and_names_leave_only_node_ids() {
+    // The full size takes minutes in a debug build.
+    const NODES: usize = if cfg!(debug_assertions) { 50 } else { 1_000 };
+    let Churn { before, after, banned_by_new_node, violation } = churn::measure(NODES, NODES / 5, 1);
+    println!("before: {before:?}\nafter: {after:?}");
+    assert_eq!(violation, None);
+    assert_eq!(after, StateSize { records: before.records + 1, disk_bytes: after.disk_bytes, ..before });
+    assert!(after.disk_bytes <= before.disk_bytes + 16 * NODES + 256);
+    assert_eq!(banned_by_new_node, NODES);
+}
+
+/// Two nodes create each name again at the same time. The delays cover every step from the tombstone
+/// to the collection of its release.
+#[test]
+fn invariants_hold_when_names_are_created_again_during_collection() {
+    for (seed, profile) in [(1, Profile::Calm), (2, Profile::One), (3, Profile::Swarm)] {
+        let mut plan = generate_plan(seed, profile, RunSize { nodes: 5, secs: 240 });
+        plan.conditions.tombstone_retention_s = Some(15);
+        for n in 0..30 {
+            let service = format!("again{n}");
+            let create = || Op::Create { service: service.clone(), spec: ServiceParams::plain(0, 0) };
+            let again_ms = 50_000 + 6_000 * n as u64;
+            let remove = Op::RemoveService { service: service.clone() };
+            let ops = [(8_000, n, create()), (10_000, n, remove), (again_ms, n, create()), (again_ms, n + 1, create())];
+            plan.ops.extend(ops.map(|(at_ms, node, op)| PlannedOp { at_ms, node: node % 5, retry_after_ms: None, op }));
+        }
+        assert_eq!(run(&plan, TraceLevel::Off).violation, None, "seed {seed}");
+    }
 }
 
 /// The first node leads at the start, and the update gives it something to write.

@@ -91,7 +91,7 @@ impl Core {
             rng: ChaCha8Rng::seed_from_u64(seed),
             replication: Replication::new(now.mono),
             pending_writes: PendingWrites::default(),
-            leader: Leader::new(timing.rebalance_delay),
+            leader: Leader::new(timing.rebalance_delay, timing.tombstone_retention),
             provisional: ProvisionalReplicas::default(),
             local: LocalTasks::new(owner, worker, now.mono),
             permits: PermitClient::default(),
@@ -174,6 +174,7 @@ impl Core {
             self.check_removal(node, now);
             self.routes.node_records_changed(node);
         }
+        self.remove_listed_nodes(now);
         self.cluster.learn_voter_set(now.mono);
         let ClusterState { store, specs, lease, .. } = &mut self.cluster;
         if let Some(term) = store.records().map(|r| r.stamp.term).max() {

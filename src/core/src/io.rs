@@ -249,8 +249,9 @@ pub enum Effect {
         /// The result.
         reply: Reply,
     },
-    /// Closes the connections to these nodes and rejects all future ones. Each node comes with its
-    /// encoded removal record, which the driver sends to that node when the node connects.
+    /// Closes the connections to these nodes and rejects all future ones, in addition to the nodes
+    /// of earlier bans. Each node comes with its encoded removal record, which the driver sends to
+    /// that node when the node connects.
     Ban(BTreeMap<NodeId, Vec<u8>>),
     /// Reports something to the operator.
     Notice(Notice),

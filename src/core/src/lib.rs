@@ -313,6 +313,7 @@ impl Core {
         }
         if housekeeping.deadline() <= now.mono {
             housekeeping.run(&mut cluster.store, &cluster.members, cluster.lease.voter_set(), outbox, now);
+            self.leader.schedule_sweep(now.mono);
             if self.leader.is_ready() {
                 housekeeping.orphans.mark_in_sync(cluster, now.mono);
             }
@@ -628,6 +629,7 @@ impl Core {
                 routes.node_records_changed(node);
             }
             Key::NodeSpec(node) => self.check_removal(node, now),
+            Key::RemovedNodes(_) => self.remove_listed_nodes(now),
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
             Key::Object(..) | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => {}
             Key::TaskHistoryLimit | Key::MetricsSalt | Key::SwarmSettings | Key::NodeName(_) => {}
@@ -644,9 +646,19 @@ impl Core {
 
     /// Removes a node from all components if an operator has removed it from the cluster.
     fn check_removal(&mut self, node: NodeId, now: Now) {
-        if !self.cluster.store.node_spec(node).removed {
-            return;
+        if self.cluster.store.node_spec(node).removed {
+            self.remove_node(node, now);
         }
+    }
+
+    /// Removes the nodes whose own removal records may have been collected.
+    fn remove_listed_nodes(&mut self, now: Now) {
+        let listed = self.cluster.store.removed_nodes().flat_map(|(_, nodes)| nodes).copied();
+        let new: Vec<NodeId> = listed.filter(|node| !self.cluster.members.is_removed(*node)).collect();
+        new.into_iter().for_each(|node| self.remove_node(node, now));
+    }
+
+    fn remove_node(&mut self, node: NodeId, now: Now) {
         if node == self.cluster.me() {
             self.end_membership(now);
         } else if self.cluster.remove_node(node, &mut self.outbox, now.mono) {

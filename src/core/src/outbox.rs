@@ -126,7 +126,10 @@ impl Outbox {
                 let waits_for = last.map_or(PersistId(self.last_id), |(id, _)| *id);
                 self.gated.push_back((waits_for, output));
                 if self.gated.len() > MAX_GATED_EFFECTS {
-                    self.gated.pop_front();
+                    // A ban is never repeated.
+                    let is_droppable = |(_, output): &(_, _)| !matches!(output, GatedOutput::Effect(Effect::Ban(_)));
+                    let oldest = self.gated.iter().position(is_droppable);
+                    self.gated.remove(oldest.unwrap_or_default());
                 }
             }
         }

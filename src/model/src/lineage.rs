@@ -18,6 +18,18 @@ pub struct WriteId {
     pub author: NodeId,
 }
 
+impl WriteId {
+    /// Returns the id of a release at this time. See [`crate::record::Record::is_release`].
+    pub fn release(hlc: Hlc) -> Self {
+        Self { hlc, author: NodeId::from_u128(0) }
+    }
+
+    /// Returns true if this is the id of a release, which no operator wrote.
+    pub fn is_release(self) -> bool {
+        self == Self::release(self.hlc)
+    }
+}
+
 /// The latest [`MAX_LINEAGE`] writes that led to a version, newest first. It is empty for a record
 /// that the leader does not order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,7 @@ use crate::time::WallTime;
 use crate::volume::{VolumeBinding, is_valid_volume_name};
 use crate::{node::*, rollout::Rollout, service::*, task::*, voter_set::VoterSet};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// A hybrid logical clock (HLC) timestamp.
 ///
@@ -135,6 +136,9 @@ pub enum Key {
     NodeName(NodeId),
     /// What has replaced the built-in ingress network. Written by operators.
     IngressNetwork,
+    /// An immutable list of removed nodes, which outlives their other records. Written by the
+    /// leader. The key is unique, so the record needs no term.
+    RemovedNodes(WriteId),
 }
 
 /// The value of a replicated record.
@@ -188,6 +192,8 @@ pub enum Value {
     NodeName(String),
     /// Value of [`Key::IngressNetwork`]. With `None`, the cluster has no ingress network.
     IngressNetwork(Option<Object>),
+    /// Value of [`Key::RemovedNodes`].
+    RemovedNodes(BTreeSet<NodeId>),
 }
 
 /// One version of one key.
@@ -252,13 +258,29 @@ impl Record {
     /// Returns true if this is an operator's write that a leader has confirmed. The leader stamps
     /// it with its term and with a timestamp whose counter is zero.
     pub fn is_confirmed(&self) -> bool {
-        !self.lineage.is_empty() && self.stamp.term != Term::ZERO && self.stamp.hlc.counter() == 0
+        !self.lineage.is_empty() && self.stamp.term != Term::ZERO && self.stamp.hlc.counter() == 0 && !self.is_release()
+    }
+
+    /// Returns true if this record replaces a confirmed tombstone that every member has. It has that
+    /// tombstone's term and timestamp, and ends the history of the key.
+    pub fn is_release(&self) -> bool {
+        self.lineage.head().is_some_and(WriteId::is_release)
+    }
+
+    /// Returns true if this is a proposal that is based on no confirmed version.
+    pub fn is_initial_proposal(&self) -> bool {
+        self.is_proposal() && self.stamp.term == Term::ZERO
+    }
+
+    /// Returns true if this record is part of the removal of a node. See [`Key::is_final`].
+    pub fn is_final(&self) -> bool {
+        self.key.is_final(self.value.as_ref())
     }
 
     /// Returns true if this is an operator's write that no leader has confirmed. Its stamp has the
     /// term and the timestamp of the version that it is based on, with the counter increased by one.
     pub fn is_proposal(&self) -> bool {
-        !self.lineage.is_empty() && !self.is_confirmed()
+        !self.lineage.is_empty() && !self.is_confirmed() && !self.is_release()
     }
 
     /// Returns true if this is a provisional task as its own node wrote it. Such a record has no
@@ -270,13 +292,12 @@ impl Record {
 
     /// Returns true if the leader made this version of an ordered key without an operator's request.
     pub fn is_automatic(&self) -> bool {
-        matches!(
-            self.value,
-            Some(
-                Value::Volume(VolumeBinding { is_automatic: true, .. })
-                    | Value::Rebalance(Rebalance { is_automatic: true, .. })
-            )
-        )
+        match &self.value {
+            Some(Value::Volume(binding)) => binding.is_automatic,
+            Some(Value::Rebalance(rebalance)) => rebalance.is_automatic,
+            Some(_) => false,
+            None => matches!(self.key, Key::Rebalance(_)),
+        }
     }
 }
 
@@ -305,7 +326,7 @@ impl Key {
             (Key::Rebalance(id), Value::Rebalance(rebalance)) => rebalance.service == *id,
             (Key::RebalancePolicy, Value::RebalancePolicy(_)) => true,
             (Key::SwarmSettings, Value::SwarmSettings(_)) | (Key::NodeName(_), Value::NodeName(_)) => true,
-            (Key::IngressNetwork, Value::IngressNetwork(_)) => true,
+            (Key::IngressNetwork, Value::IngressNetwork(_)) | (Key::RemovedNodes(_), Value::RemovedNodes(_)) => true,
             _ => false,
         }
     }
@@ -314,7 +335,16 @@ impl Key {
     /// needs no order, because each has its own key.
     pub fn is_ordered(&self) -> bool {
         let is_node_owned = matches!(self, Key::NodeDescription(_) | Key::TaskStatus(_) | Key::Attachments(_));
-        !is_node_owned && !self.is_leader_owned() && !matches!(self, Key::Revision(..))
+        !is_node_owned && !self.is_leader_owned() && !matches!(self, Key::Revision(..) | Key::RemovedNodes(_))
+    }
+
+    /// Returns true if `value` removes a node, or deletes an ordered record of a removed node. Such a
+    /// write needs no order, because it wins over every other version.
+    pub fn is_final(&self, value: Option<&Value>) -> bool {
+        match value {
+            Some(value) => matches!(value, Value::NodeSpec(spec) if spec.removed),
+            None => matches!(self, Key::NodeSpec(_) | Key::NodeName(_)),
+        }
     }
 
     /// Returns true if only the leader writes this key, under its term.

@@ -314,6 +314,7 @@ fn estimated_size(record: &Record) -> usize {
             Some(Value::Task(task)) => 512 + 20 * task.addresses.len(),
             Some(Value::Rebalance(rebalance)) => 256 + 32 * rebalance.moves.len(),
             Some(Value::Volume(binding)) => 256 + 2 * binding.name.len(),
+            Some(Value::RemovedNodes(nodes)) => 256 + 16 * nodes.len(),
             Some(_) => 512,
             None => 128,
         }

@@ -4,11 +4,11 @@
 //! It also maintains this node's version vector and defines the disk format. It does not interpret
 //! records, except for three merge rules: which node may write a key, that the removal of a node is
 //! final, and how far ahead a timestamp may be. The `ordering` module chooses the stamps of
-//! operators' writes so that an outdated write loses.
+//! operators' writes so that an outdated write loses. The `tombstones` module collects deletions.
 //!
 //! Invariants:
 //!
-//! - The version of a key never moves backward.
+//! - The version of a key never moves backward, until its tombstone is released or collected.
 //! - The version vector only covers records that are stored, or that a stored record has
 //!   superseded.
 //!
@@ -26,6 +26,7 @@ mod delta;
 mod ordering;
 mod peer_progress;
 mod records;
+mod tombstones;
 mod version_vector;
 pub use anti_entropy::records_per_message;
 pub use delta::Delta;
@@ -64,9 +65,6 @@ const LOG_PREFIX: u8 = b'n';
 const STARTUP_CLOCK_JUMP_MASK: u32 = 0xf_ffff;
 /// Minimum interval between two reports that the same node's clock is too far ahead.
 const DRIFT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Upper bound on the delivery time of a message. A connection that is silent for a fraction of
-/// this time is closed, and its messages are dropped.
-const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(30);
 /// Maximum number of nodes whose clock drift is reported within one interval.
 const MAX_DRIFT_REPORTS: usize = 1_024;
 
@@ -100,6 +98,8 @@ pub struct Store {
     /// Expired tombstones that every member has, each with the time at which this node learned
     /// that.
     acked_by_all: BTreeMap<(LogId, u32), MonoTime>,
+    /// The confirmed tombstones that are settled.
+    settled: BTreeSet<(LogId, u32)>,
     /// Logs that may have lost their last current record since the last [`Store::commit`].
     possibly_empty_logs: Vec<LogId>,
     /// The keys whose current version is a proposal.
@@ -202,6 +202,7 @@ impl Store {
             rollback_detected: false,
             collected_by_peers: BTreeSet::new(),
             acked_by_all: BTreeMap::new(),
+            settled: BTreeSet::new(),
             possibly_empty_logs: Vec::new(),
             proposals: BTreeSet::new(),
             replaced: Vec::new(),
@@ -305,6 +306,11 @@ impl Store {
     /// Returns how many times a received record was rejected since the store was loaded.
     pub fn rejected_count(&self) -> u64 {
         self.rejected_count
+    }
+
+    /// Returns the number of acknowledgements of other nodes that the store remembers.
+    pub fn tracked_acks(&self) -> usize {
+        self.peer_progress.len()
     }
 
     /// Returns the highest timestamp that this node has issued or accepted.
@@ -513,6 +519,14 @@ impl Store {
         self.records.values(KeyKind::Remaining).filter_map(|v| if let Value::Rebalance(r) = v { Some(r) } else { None })
     }
 
+    /// Iterates over the lists of removed nodes, each with the id in its key.
+    pub fn removed_nodes(&self) -> impl Iterator<Item = (WriteId, &BTreeSet<NodeId>)> {
+        self.records.keys(KeyKind::RemovedNodes).filter_map(|key| match (key, self.get(key)?) {
+            (Key::RemovedNodes(id), Value::RemovedNodes(nodes)) => Some((*id, nodes)),
+            _ => None,
+        })
+    }
+
     /// Returns the object with this kind and id.
     pub fn object(&self, kind: ObjectKind, id: ObjectId) -> Option<&Object> {
         match self.get(&Key::Object(kind, id))? {
@@ -651,7 +665,7 @@ impl Store {
     /// stored.
     fn insert_if_newer(&mut self, record: &Arc<Record>) -> bool {
         if let Some(stored) = self.records.get(&record.key) {
-            if version_order(stored) >= version_order(record) {
+            if !supersedes(record, stored) {
                 return false;
             }
             if !stored.lineage.is_empty() && !record.lineage.extends(&stored.lineage) {
@@ -720,60 +734,21 @@ impl Store {
             self.push(rewritten);
         }
     }
+}
 
-    /// Deletes the tombstones that are no longer needed, and returns their number.
-    ///
-    /// A tombstone must be older than `retention`. In addition, every member must have had it for
-    /// `MAX_MESSAGE_DELAY`, or another node must have collected it. Then no member can bring back
-    /// the deleted value, and no message with that value is still in flight. A tombstone with a
-    /// lineage is kept permanently.
-    ///
-    /// `members` must contain all nodes that have not been removed, including nodes that are down.
-    pub fn collect_tombstones(&mut self, members: &[NodeId], retention: Duration, now: Now) -> usize {
-        let horizon = WallTime(now.wall.0.saturating_sub(retention.as_millis() as u64));
-        let is_expired = |r: &&Record| r.stamp.hlc.wall() < horizon || is_injected(Bug::TombstoneCollectedEarly);
-        let expired: Vec<&Record> =
-            self.records.tombstones().filter(|r| r.lineage.is_empty()).filter(is_expired).collect();
-        let on_all_members =
-            |(log, number): &(LogId, u32)| members.iter().all(|node| self.peer_has(*node, *log, *number));
-        let since = |position| (position, self.acked_by_all.get(&position).copied().unwrap_or(now.mono));
-        let acked_by_all: BTreeMap<_, MonoTime> =
-            expired.iter().map(|r| r.position()).filter(on_all_members).map(since).collect();
-        let is_collectable = |r: &&&Record| {
-            let waited = acked_by_all.get(&r.position()).map(|since| now.mono.since(*since));
-            waited.is_some_and(|waited| waited >= MAX_MESSAGE_DELAY)
-                || self.collected_by_peers.contains(&r.position())
-                || is_injected(Bug::TombstoneCollectedUnacked)
-        };
-        let collectable: Vec<Key> = expired.iter().filter(is_collectable).map(|r| r.key.clone()).collect();
-        let logs = expired.iter().map(|r| r.position().0).chain([self.own_log]).collect();
-        self.acked_by_all = acked_by_all;
-        let by_log = &self.by_log;
-        self.collected_by_peers.retain(|position| by_log.contains_key(position));
-        self.peer_progress.set_tracked_logs(logs);
-        let mut writes = Vec::with_capacity(collectable.len());
-        for key in &collectable {
-            if let Some(old) = self.records.remove(key) {
-                self.remove_from_log_index(&old);
-            }
-            writes.push((disk_record_key(key), None));
-        }
-        if !writes.is_empty() {
-            self.outputs.push_back(Output::Persist(writes));
-            self.commit(&[], BTreeSet::new());
-        }
-        collectable.len()
-    }
+/// Returns true if `new` replaces `stored`.
+fn supersedes(new: &Record, stored: &Record) -> bool {
+    let creates_again = stored.is_release() && new.is_initial_proposal() && stored.lineage.excludes(new.write_id());
+    creates_again || version_order(new) > version_order(stored)
 }
 
 /// Returns the sort key that orders the versions of one key.
 ///
-/// Versions are ordered by stamp, except that the removal of a node wins over later writes. Two
-/// generations that started from the same disk snapshot can issue the same stamp. The log position
-/// then breaks the tie in the same way on all nodes.
-fn version_order(record: &Record) -> (bool, Stamp, (LogId, u32)) {
-    let removed = matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.removed);
-    (removed, record.stamp, record.position())
+/// Versions are ordered by stamp, except that the removal of a node wins over later writes, and a
+/// release wins over its tombstone. Two generations that started from the same disk snapshot can
+/// issue the same stamp. The log position then breaks the tie in the same way on all nodes.
+fn version_order(record: &Record) -> (bool, Term, Hlc, bool, (LogId, u32)) {
+    (record.is_final(), record.stamp.term, record.stamp.hlc, record.is_release(), record.position())
 }
 
 fn has_valid_term(record: &Record) -> bool {
@@ -789,7 +764,11 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
     if !record.lineage.is_empty() {
         let is_valid = ordering::needs_order(&record.key, record.value.as_ref())
             && record.lineage.writes().len() <= limits::MAX_LINEAGE
-            && (record.is_proposal() || record.stamp.term.node == author);
+            && if record.is_release() {
+                record.value.is_none() && record.stamp.term != Term::ZERO && record.stamp.hlc.counter() == 0
+            } else {
+                record.is_proposal() || record.stamp.term.node == author
+            };
         return (!is_valid).then_some("it is neither a valid proposal nor confirmed by the leader of its term");
     }
     if !has_valid_term(record) {
@@ -799,7 +778,7 @@ fn rejection_reason(record: &Record) -> Option<&'static str> {
         return Some("it is a leader-owned record, but its author is not the leader of its term");
     }
     let wrong_author = match (&record.key, &record.value) {
-        (Key::NodeDescription(id), _) => *id != author,
+        (Key::NodeDescription(id), Some(_)) => *id != author,
         (Key::TaskStatus(_), Some(Value::TaskStatus(status))) => status.node != author,
         _ => false,
     };

@@ -9,10 +9,9 @@
 //! Invariant: a proposal replaces a confirmed version only if it is based on that version, or on
 //! one that was confirmed later.
 //!
-//! The tombstones of these keys are never collected. A node without the tombstone could not stamp a
-//! new object of the same name so that it wins on a node that still has the tombstone.
+//! The `tombstones` module describes how the history of a deleted key ends.
 
-use super::{Output, Store};
+use super::{Output, Store, supersedes};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::lineage::{Lineage, WriteId};
 use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
@@ -53,7 +52,8 @@ impl Store {
         keys.extend(self.proposals.iter().cloned());
         let mut records = Vec::new();
         for key in keys {
-            let is_confirmable = |record: &&Arc<Record>| !record.lineage.is_empty() && record.stamp.term <= term;
+            let is_confirmable =
+                |record: &&Arc<Record>| !record.lineage.is_empty() && !record.is_release() && record.stamp.term <= term;
             let Some(current) = self.records.get(&key).filter(is_confirmable).cloned() else { continue };
             if let Some(Value::Service(service)) = &current.value {
                 records.extend(self.copy_to_own_log(&Key::Revision(service.id, service.current)));
@@ -103,7 +103,9 @@ impl Store {
     /// node's writes among them as lost, and returns the new records that keep the others.
     ///
     /// A proposal is also replaced when the leader confirms the very proposal that it is based on.
-    /// That is no conflict, so it is written again on top of the confirmed version.
+    /// That is no conflict, so it is written again on top of the confirmed version. The same holds
+    /// for a proposal without a base that a release has replaced, because it wins on the nodes that
+    /// received the release first.
     pub(super) fn resolve_replaced(&mut self) -> Vec<Arc<Record>> {
         let mut rewritten = Vec::new();
         for old in std::mem::take(&mut self.replaced) {
@@ -113,11 +115,13 @@ impl Store {
                 let is_unconfirmed = old.is_proposal() && **write == old.write_id();
                 write.author == self.me && !current.lineage.includes(**write) && (is_excluded || is_unconfirmed)
             };
-            let writes: Vec<WriteId> = old.lineage.writes().iter().filter(is_lost).copied().collect();
-            if writes.is_empty() {
+            let since_release = old.lineage.writes().iter().take_while(|write| !write.is_release());
+            let writes: Vec<WriteId> = since_release.filter(is_lost).copied().collect();
+            let outlives_release = current.is_release() && supersedes(&old, &current);
+            if writes.is_empty() && !outlives_release {
                 continue;
             }
-            if old.lineage.extends(&current.lineage) && self.can_propose(&old.key) {
+            if outlives_release || (old.lineage.extends(&current.lineage) && self.can_propose(&old.key)) {
                 let stamp = self.stamp_above(Some(&current));
                 rewritten.push(self.append(old.key.clone(), old.value.clone(), stamp, old.lineage.clone()));
             } else {
@@ -130,5 +134,5 @@ impl Store {
 
 /// Returns true if the leader must order this change.
 pub(super) fn needs_order(key: &Key, value: Option<&Value>) -> bool {
-    key.is_ordered() && !matches!(value, Some(Value::NodeSpec(spec)) if spec.removed)
+    key.is_ordered() && !key.is_final(value)
 }

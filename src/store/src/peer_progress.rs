@@ -85,6 +85,15 @@ impl PeerProgress {
         }
     }
 
+    /// Discards the acknowledgements of the logs for which `keep` returns false.
+    pub fn retain_logs(&mut self, keep: impl Fn(LogId) -> bool) {
+        let before = self.acked.len();
+        self.acked.retain(|(_, log), _| keep(*log));
+        if self.acked.len() < before {
+            self.last_hashes.clear();
+        }
+    }
+
     fn drop_untracked(&mut self) {
         self.last_hashes.retain(|node, _| self.voters.contains(node));
         let (voters, tracked_logs) = (&self.voters, &self.tracked_logs);
@@ -92,7 +101,6 @@ impl PeerProgress {
     }
 
     /// Returns the total number of entries.
-    #[cfg(test)]
     pub fn len(&self) -> usize {
         self.acked.len()
     }

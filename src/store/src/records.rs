@@ -15,7 +15,8 @@ use peer_model::record::{Key, Record, Value};
 use peer_model::service::Service;
 use peer_model::spec::{Protocol, PublishMode};
 use peer_model::task::{Slot, Task};
-use std::collections::BTreeMap;
+use peer_model::time::WallTime;
+use std::collections::{BTreeMap, btree_map};
 use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ pub(super) enum KeyKind {
     Subnet,
     Addresses,
     Remaining,
+    RemovedNodes,
 }
 
 impl KeyKind {
@@ -51,6 +53,7 @@ impl KeyKind {
             Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => KeyKind::Addresses,
             Key::MetricsSalt | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => KeyKind::Remaining,
             Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => KeyKind::Remaining,
+            Key::RemovedNodes(_) => KeyKind::RemovedNodes,
         }
     }
 }
@@ -62,8 +65,10 @@ type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 pub(super) struct RecordIndex {
     hasher: FixedState,
     by_key: HashTable<Arc<Record>>,
-    live: [OrderedRecords; KeyKind::Remaining as usize + 1],
+    live: [OrderedRecords; KeyKind::RemovedNodes as usize + 1],
     tombstones: OrderedRecords,
+    /// The number of tombstones for each second in which one was written.
+    tombstone_ages: BTreeMap<u64, usize>,
     tasks_by_slot: BTreeMap<(ServiceId, Slot, TaskId), Arc<Record>>,
     tasks_by_node: BTreeMap<(Option<NodeId>, TaskId), Arc<Record>>,
     ports: BTreeMap<(Protocol, u16, ServiceId), PublishMode>,
@@ -74,6 +79,10 @@ const LAST_TASK: TaskId = TaskId::from_u128(u128::MAX);
 
 fn task_of(record: &Arc<Record>) -> Option<&Task> {
     if let Some(Value::Task(task)) = &record.value { Some(task) } else { None }
+}
+
+fn second_of(record: &Record) -> u64 {
+    record.latest_timestamp().wall().0 / 1_000
 }
 
 fn service_of(record: &Record) -> Option<&Service> {
@@ -89,6 +98,7 @@ impl RecordIndex {
             by_key: HashTable::new(),
             live: Default::default(),
             tombstones: OrderedRecords::new(),
+            tombstone_ages: BTreeMap::new(),
             tasks_by_slot: BTreeMap::new(),
             tasks_by_node: BTreeMap::new(),
             ports: BTreeMap::new(),
@@ -162,6 +172,13 @@ impl RecordIndex {
         self.tombstones.values().map(Arc::as_ref)
     }
 
+    /// Iterates over the tombstones that were written before `time`, in key order. Takes constant
+    /// time if no tombstone is that old.
+    pub fn tombstones_before(&self, time: WallTime) -> impl Iterator<Item = &Record> {
+        let any = self.tombstone_ages.first_key_value().is_some_and(|(second, _)| *second <= time.0 / 1_000);
+        self.tombstones().take_while(move |_| any).filter(move |record| record.latest_timestamp().wall() < time)
+    }
+
     /// Inserts `record` and returns the version that it replaces.
     pub fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
         self.ordered_index_for(&record).insert(record.key.clone(), record.clone());
@@ -179,6 +196,9 @@ impl RecordIndex {
             self.tasks_by_node.insert((task.node, task.id), record.clone());
         }
         let has_value = record.value.is_some();
+        if !has_value {
+            *self.tombstone_ages.entry(second_of(&record)).or_default() += 1;
+        }
         let hash = |record: &Arc<Record>| self.hasher.hash_one(&record.key);
         let old = match self.by_key.entry(hash(&record), |stored| stored.key == record.key, hash) {
             Entry::Occupied(stored) => std::mem::replace(stored.into_mut(), record),
@@ -200,12 +220,17 @@ impl RecordIndex {
         self.ordered_index_for(&old).remove(key)
     }
 
-    /// Removes the current version of `key` from the indexes of tasks and ports.
+    /// Removes the current version of `key` from the indexes of tasks, ports and ages.
     fn unindex(&mut self, key: &Key) {
-        if !matches!(key, Key::Task(_) | Key::Service(_)) {
-            return;
-        }
         let Some(old) = self.get(key).cloned() else { return };
+        if old.value.is_none()
+            && let btree_map::Entry::Occupied(mut count) = self.tombstone_ages.entry(second_of(&old))
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         if let Some(&Task { id, service, slot, node, .. }) = task_of(&old) {
             self.tasks_by_slot.remove(&(service, slot, id));
             self.tasks_by_node.remove(&(node, id));
@@ -269,6 +294,7 @@ mod tests {
                 }
                 prop_assert_eq!((records.get(key), records.len()), (reference.get(key), reference.len()));
                 prop_assert!(records.iter().eq(reference.values()));
+                prop_assert_eq!(records.tombstone_ages.values().sum::<usize>(), records.tombstones().count());
                 let tasks = reference.values().filter(|r| matches!(r.key, Key::Task(_)));
                 prop_assert!(records.values(KeyKind::Task).eq(tasks.filter_map(|r| r.value.as_ref())));
             }

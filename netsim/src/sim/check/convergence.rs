@@ -239,7 +239,7 @@ impl ConvergenceChecker {
         let mut disputed = BTreeSet::new();
         for (n, core) in live {
             for record in core.inspect().store().records() {
-                let (log, at) = (record.position().0, record.stamp.hlc.wall());
+                let (log, at) = (record.position().0, record.latest_timestamp().wall());
                 if record.value.is_some() || latest.since(at) < retention {
                     unexpired.insert(log);
                 } else if wall(*n).since(at) < retention + COLLECTION_DELAY {

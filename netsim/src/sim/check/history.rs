@@ -2,7 +2,8 @@
 //!
 //! - S7: no update is lost. Two writes that are based on one version are never both acknowledged.
 //!   The final version of a key is based on every acknowledged write, on every pending write for
-//!   which no conflict was reported, and on no write whose client received an error.
+//!   which no conflict was reported, and on no write whose client received an error. A release
+//!   ends the history of a key, so it counts as a final version too.
 
 use crate::sim::context::Context;
 use crate::sim::node::Nodes;
@@ -39,6 +40,8 @@ pub struct HistoryChecker {
     bases: BTreeMap<WriteId, WriteId>,
     responses: Vec<(OperatorWrite, Response)>,
     conflicts: BTreeSet<WriteId>,
+    /// The writes that a release is based on.
+    released: BTreeSet<WriteId>,
 }
 
 impl HistoryChecker {
@@ -47,6 +50,9 @@ impl HistoryChecker {
         // The node may have written several versions in one event, of which only the last is stored.
         for pair in record.lineage.writes().windows(2) {
             self.bases.entry(pair[0]).or_insert(pair[1]);
+        }
+        if record.is_release() {
+            self.released.extend(std::iter::successors(Some(record.write_id()), |id| self.bases.get(id).copied()));
         }
     }
 
@@ -58,7 +64,10 @@ impl HistoryChecker {
     /// Records a response, and checks that no other write of the same version was acknowledged.
     pub fn check_response(&mut self, ctx: &mut Context, write: OperatorWrite, response: Response) {
         let is_rival = |(other, other_response): &&(OperatorWrite, Response)| {
-            *other_response == Response::Acknowledged && (&other.key, other.base) == (&write.key, write.base)
+            let is_earlier_history = other.base.is_none() && self.released.contains(&other.id);
+            *other_response == Response::Acknowledged
+                && (&other.key, other.base) == (&write.key, write.base)
+                && !is_earlier_history
         };
         if let Some((rival, _)) = self.responses.iter().find(is_rival).filter(|_| response == Response::Acknowledged) {
             ctx.report_violation("S7", || format!("both {rival:?} and {:?} were acknowledged", write.id));
@@ -85,11 +94,12 @@ impl HistoryChecker {
         for (n, core) in nodes.running_cores() {
             for (write, response) in &self.responses {
                 // The removal of a node ends the history of its key.
-                if matches!(write.key, Key::NodeSpec(node) if core.inspect().is_removed(node)) {
+                if matches!(write.key, Key::NodeSpec(node) | Key::NodeName(node) if core.inspect().is_removed(node)) {
                     continue;
                 }
                 let record = core.inspect().store().record(&write.key);
-                let took_effect = record.is_some_and(|record| self.is_based_on(record, write.id));
+                let took_effect = self.released.contains(&write.id)
+                    || record.is_some_and(|record| self.is_based_on(record, write.id));
                 let is_consistent = match response {
                     Response::Acknowledged => took_effect,
                     Response::Pending => {

@@ -9,7 +9,7 @@
 //! - S6: hybrid logical clock (HLC) timestamps are bounded.
 
 use crate::invariants::Violation;
-use crate::invariants::records::{VersionHistory, check_status_progress, check_timestamp_bound, covers, version};
+use crate::invariants::records::{VersionHistory, check_status_progress, check_timestamp_bound, covers, version_of};
 use crate::sim::context::Context;
 use crate::sim::exemptions::Exemption;
 use crate::sim::node::Nodes;
@@ -17,7 +17,7 @@ use crate::sim::requests::PendingRequest;
 use peer_core::inspect::PersistedState;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::MAX_CLOCK_DRIFT;
-use peer_model::record::{Hlc, Key, Record, Stamp, Value};
+use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
 use peer_model::task::TaskStatus;
 use peer_model::time::WallTime;
 use peer_model::voter_set::VoterSet;
@@ -37,6 +37,8 @@ struct Tombstones {
     /// Deletions that the other nodes reject because the author's clock was far ahead. Only the
     /// author has them.
     rejected: BTreeMap<(NodeId, Key), Stamp>,
+    /// The latest release of each key.
+    released: BTreeMap<Key, Stamp>,
 }
 
 impl Tombstones {
@@ -47,6 +49,17 @@ impl Tombstones {
             self.accepted.entry(key).or_insert(stamp)
         };
         *last = stamp.max(*last);
+    }
+
+    /// Returns whether a release has ended the history that includes the version `old`, and `record`
+    /// is that release or starts a new history.
+    fn is_released(&self, old: Stamp, record: &Record) -> bool {
+        let release = match self.released.get(&record.key) {
+            Some(_) if record.is_release() => record.stamp,
+            Some(latest) if record.is_initial_proposal() => *latest,
+            _ => return false,
+        };
+        (old.term, old.hlc) <= (release.term, release.hlc)
     }
 
     /// Returns the latest deletion of `key` that `node` can have received.
@@ -143,7 +156,7 @@ impl RecordChecker {
                 continue;
             }
             records.push(r.clone());
-            violation = history.observe(&r.key, version(r.value.as_ref(), r.stamp), r.value.is_none());
+            violation = history.observe_record(r, |old| self.tombstones.is_released(old, r));
             violation = violation.or_else(|| check_timestamp_bound(&r.key, r.stamp, max_timestamp));
             if violation.is_some() {
                 break;
@@ -188,9 +201,12 @@ impl RecordChecker {
             }
             let claimed = (log.author, log.seq(from + 1))..=(log.author, log.seq(*number));
             for ((_, seq), (key, stamp, is_node_removal)) in self.written.range(claimed) {
-                let stored = core.inspect().store().record(key).map(|r| version(r.value.as_ref(), r.stamp));
+                let stored = core.inspect().store().record(key).map(version_of);
                 let removed = self.tombstones.last(key, nodes[n].id);
-                let gone = stored.is_none() && removed.is_some_and(|t| t >= *stamp);
+                let gone = match core.inspect().store().record(key) {
+                    Some(record) => self.tombstones.is_released(*stamp, record),
+                    None => removed.is_some_and(|t| t >= *stamp),
+                };
                 overridden |= stored.is_some_and(|(_, stored)| stored.term > stamp.term && stored.hlc < stamp.hlc);
                 if !gone && stored.is_none_or(|stored| stored < (*is_node_removal, *stamp)) {
                     let stored = stored.map(|(_, stamp)| stamp);
@@ -210,12 +226,17 @@ impl RecordChecker {
 
     /// Records a new write by a node, and checks P3 if it is a task status.
     pub fn record_write(&mut self, ctx: &mut Context, nodes: &Nodes, record: &Record) {
-        let is_node_removal = version(record.value.as_ref(), record.stamp).0;
-        let entry = (record.key.clone(), record.stamp, is_node_removal);
+        let entry = (record.key.clone(), record.stamp, record.is_final());
         self.written.insert((record.stamp.author, record.seq), entry);
         if record.value.is_none() {
             let is_rejected = is_stamp_rejected(ctx, nodes, record.stamp);
-            self.tombstones.insert(record.key.clone(), record.stamp, is_rejected);
+            // A final tombstone deletes the versions of all terms.
+            let term = if record.is_final() { Term { round: u64::MAX, ..Term::ZERO } } else { record.stamp.term };
+            self.tombstones.insert(record.key.clone(), Stamp { term, ..record.stamp }, is_rejected);
+        }
+        if record.is_release() {
+            let last = self.tombstones.released.entry(record.key.clone()).or_insert(record.stamp);
+            *last = record.stamp.max(*last);
         }
         if let (Key::TaskStatus(task), None) = (&record.key, &record.value) {
             // The status was deleted. The task's node may publish it again, which starts a new
@@ -246,8 +267,7 @@ impl RecordChecker {
         match touched {
             None => {
                 for r in image.records() {
-                    violation =
-                        violation.or(durable.observe(&r.key, version(r.value.as_ref(), r.stamp), r.value.is_none()));
+                    violation = violation.or(durable.observe_record(&r, |old| tombstones.is_released(old, &r)));
                 }
                 let is_present = |key: &Key| image.record(key).is_some();
                 violation = violation
@@ -256,7 +276,7 @@ impl RecordChecker {
             Some(touched) => {
                 for key in touched.iter().filter_map(|key| peer_core::inspect::key_on_disk(key)) {
                     let key_violation = match image.record(&key) {
-                        Some(r) => durable.observe(&key, version(r.value.as_ref(), r.stamp), r.value.is_none()),
+                        Some(r) => durable.observe_record(&r, |old| tombstones.is_released(old, &r)),
                         None => durable.check_missing_key(&key, tombstones.last(&key, id), &may_collect),
                     };
                     violation = violation.or(key_violation);
@@ -302,7 +322,7 @@ impl RecordChecker {
             let stored = nodes[o].disk.image().record(key);
             let is_restored =
                 nodes[o].was_restored && (nodes[o].starts_from_snapshot || nodes[o].started_at >= request.sent_at);
-            is_restored || covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), index)
+            is_restored || covers(stored.as_ref().map(version_of), index)
         };
         if !voter_sets.iter().any(|set| set.is_majority(set.voters.iter().filter(has_write))) {
             ctx.report_violation("S3", || {
@@ -316,7 +336,7 @@ impl RecordChecker {
     /// that node's disk, from where it replicates later.
     pub fn check_pending_removal(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, key: Key, index: Hlc) {
         let stored = nodes[n].disk.image().record(&key);
-        if !covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), index) {
+        if !covers(stored.as_ref().map(version_of), index) {
             ctx.report_violation("S3", || format!("n{n} accepted {key:?} as pending, but it is not on its disk"));
         }
         self.pending_removals.push((nodes[n].id, (key, index)));
@@ -331,7 +351,7 @@ impl RecordChecker {
                 let stored = core.inspect().store().record(key);
                 let removed = self.tombstones.last(key, nodes[n].id);
                 let gone = stored.is_none() && removed.is_some_and(|t| t.hlc >= *index);
-                if !gone && !covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), *index) {
+                if !gone && !covers(stored.map(version_of), *index) {
                     let stored_hlc = stored.map(|r| r.stamp.hlc);
                     return Some(format!("n{n} has {stored_hlc:?} of {key:?}, but {index:?} was acknowledged"));
                 }
@@ -363,8 +383,8 @@ fn is_stamp_rejected(ctx: &Context, nodes: &Nodes, stamp: Stamp) -> bool {
 pub fn check_loaded_records(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let Some(core) = nodes[n].core.as_ref() else { return };
     let missing = nodes[n].disk.image().records().find(|r| {
-        let stored = core.inspect().store().record(&r.key).map(|stored| version(stored.value.as_ref(), stored.stamp));
-        stored.is_none_or(|stored| stored < version(r.value.as_ref(), r.stamp))
+        let stored = core.inspect().store().record(&r.key).map(version_of);
+        stored.is_none_or(|stored| stored < version_of(r))
     });
     if let Some(record) = missing {
         ctx.report_violation("S5", || format!("n{n} started without {:?}, which is on its disk", record.key));

@@ -53,7 +53,8 @@ pub struct IdleTraffic {
     pub max_links: usize,
 }
 
-fn plan(nodes: usize, seed: u64) -> Plan {
+/// Returns a plan without operations and faults.
+pub(super) fn plan(nodes: usize, seed: u64) -> Plan {
     let conditions = Conditions {
         min_latency_us: 100,
         jitter_us: 300,

@@ -1,6 +1,7 @@
 //! Scale benchmarks (`netsim scale`). They run the simulator with many nodes and print a table of
 //! results.
 
+pub mod churn;
 pub mod cluster;
 pub mod lifecycle;
 mod scheduler_bench;

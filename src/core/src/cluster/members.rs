@@ -6,8 +6,9 @@ use crate::outbox::{Outbox, Writes};
 use peer_lease::Lease;
 use peer_membership::{Member, Membership};
 use peer_model::ids::NodeId;
-use peer_model::node::Liveness;
-use peer_model::record::Key;
+use peer_model::lineage::Lineage;
+use peer_model::node::{Liveness, NodeSpec};
+use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
@@ -29,8 +30,8 @@ pub struct Members {
     /// Members that rejected this node because it was removed from the cluster. Each of them has
     /// stored the removal record.
     rejected_by: BTreeSet<NodeId>,
-    /// True if another node was removed since the last [`Effect::Ban`].
-    ban_due: bool,
+    /// The other nodes that were removed since the last [`Effect::Ban`].
+    not_yet_banned: Vec<NodeId>,
     /// True if the lease has not received the latest liveness changes.
     liveness_dirty: bool,
     /// Nodes whose liveness changed since the lease was last updated.
@@ -52,7 +53,7 @@ impl Members {
             generation_persist: PersistId(0),
             removed: BTreeSet::new(),
             rejected_by: BTreeSet::new(),
-            ban_due: false,
+            not_yet_banned: Vec::new(),
             liveness_dirty: true,
             liveness_changed: BTreeSet::new(),
             synced_removal_count: None,
@@ -164,24 +165,40 @@ impl Members {
         if is_new && node != self.me {
             self.detector.remove(node);
             self.liveness_dirty = true;
-            self.ban_due = true;
+            self.not_yet_banned.push(node);
         }
         is_new
     }
 
-    /// Bans the removed nodes if a node was removed since the last ban. The ban waits for the
-    /// removal record to be durable, because a node that removed itself treats the returned record
-    /// as an acknowledgement.
+    /// Returns the other nodes that were removed, sorted by id.
+    pub fn removed(&self) -> impl Iterator<Item = NodeId> {
+        self.removed.iter().copied().filter(|node| *node != self.me)
+    }
+
+    /// Bans the nodes that were removed since the last ban. The ban waits for the removal record to
+    /// be durable, because a node that removed itself treats the returned record as an
+    /// acknowledgement.
     pub fn ban_removed(&mut self, store: &Store, outbox: &mut Outbox) {
-        if std::mem::take(&mut self.ban_due) {
-            outbox.push(Effect::Ban(self.removal_records(store)));
+        if !self.not_yet_banned.is_empty() {
+            let nodes = std::mem::take(&mut self.not_yet_banned).into_iter();
+            outbox.push(Effect::Ban(nodes.map(|node| (node, self.removal_record(node, store))).collect()));
         }
     }
 
     /// Returns the encoded removal record of each other node that was removed.
     pub fn removal_records(&self, store: &Store) -> BTreeMap<NodeId, Vec<u8>> {
-        let with_record = |node: &NodeId| Some((*node, codec::encode(store.record(&Key::NodeSpec(*node))?)));
-        self.removed.iter().filter(|node| **node != self.me).filter_map(with_record).collect()
+        self.removed().map(|node| (node, self.removal_record(node, store))).collect()
+    }
+
+    /// Returns the encoded removal record of a node, or an equivalent if it has been collected.
+    fn removal_record(&self, node: NodeId, store: &Store) -> Vec<u8> {
+        let key = Key::NodeSpec(node);
+        if let Some(record) = store.record(&key).filter(|record| record.value.is_some() && record.is_final()) {
+            return codec::encode(record);
+        }
+        let value = Some(Value::NodeSpec(NodeSpec { removed: true, ..NodeSpec::new(node) }));
+        let stamp = Stamp { term: Term::ZERO, hlc: Hlc(0), author: self.me };
+        codec::encode(&Record { key, value, stamp, seq: 0, lineage: Lineage::default() })
     }
 
     /// Records that a member has stored the removal record that this node also has.

@@ -129,8 +129,9 @@ impl StoreExt for Store {
     }
 
     fn node_spec(&self, node: NodeId) -> NodeSpec {
-        match self.get(&Key::NodeSpec(node)) {
-            Some(Value::NodeSpec(node_spec)) => node_spec.clone(),
+        match self.record(&Key::NodeSpec(node)).map(|record| &record.value) {
+            Some(Some(Value::NodeSpec(node_spec))) => node_spec.clone(),
+            Some(None) => NodeSpec { removed: true, ..NodeSpec::new(node) },
             _ => NodeSpec::new(node),
         }
     }

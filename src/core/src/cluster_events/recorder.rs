@@ -154,7 +154,7 @@ impl EventRecorder {
                 }
                 Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => Vec::new(),
                 Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => Vec::new(),
-                Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => Vec::new(),
+                Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork | Key::RemovedNodes(_) => Vec::new(),
             };
             if is_new {
                 events.into_iter().for_each(|event| self.push(event.build(now.wall)));
@@ -179,7 +179,9 @@ impl EventRecorder {
     fn node_events(&mut self, cluster: &ClusterState, id: NodeId) -> Vec<EventBuilder> {
         let node_spec = cluster.store.node_spec(id);
         let description = match cluster.store.get(&Key::NodeDescription(id)) {
-            Some(Value::NodeDescription(description)) if !node_spec.removed => description,
+            Some(Value::NodeDescription(description)) if !cluster.members.is_removed(id) && !node_spec.removed => {
+                description
+            }
             _ => {
                 let removed = self.nodes.remove(&id);
                 return removed

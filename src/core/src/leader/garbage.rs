@@ -1,10 +1,22 @@
 //! Garbage collection of records that nothing refers to.
+//!
+//! The records of a service are checked whenever an operator changes it. A periodic sweep checks
+//! all records, at most once for each run of the housekeeping. Deleted records leave tombstones,
+//! which every node collects by itself.
+//!
+//! Invariant: a removed node's id is in a [`Value::RemovedNodes`] list before its removal record is
+//! deleted, and a list is deleted only after its ids are in another list. Both steps are one write,
+//! so a node that has the deletion also has the id.
 
-use peer_model::ids::ServiceId;
+use crate::cluster::references::Resolver;
+use crate::cluster::{ClusterState, StoreExt};
+use peer_model::ids::{NodeId, ObjectId, ServiceId};
 use peer_model::limits;
-use peer_model::record::{Hlc, Key, RevisionId, Value};
-use peer_model::rollout::Rollout;
-use peer_model::time::Now;
+use peer_model::lineage::WriteId;
+use peer_model::object::ObjectKind;
+use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::task::{Slot, Task};
+use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -13,47 +25,199 @@ use std::time::Duration;
 /// How long the revisions of a removed service are kept. If the removal is not committed, a
 /// concurrent update on another node may override it and refer to one of these revisions.
 const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
+/// How long the records of a removed node are kept, so that logs and tasks can still show its name.
+const NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
+/// The interval between two sweeps while no record changes. Records also become garbage with age.
+const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// A list of removed nodes with this many ids is not extended. This bounds the size of each write.
+const FULL_LIST_LEN: usize = 1_024;
 
-/// Appends the deletions of unreferenced records to a plan's writes: rollouts and revisions of
-/// removed services, revisions beyond the history limit, and statuses of removed tasks.
-pub fn collect(
-    store: &Store,
-    decisions: &mut Vec<(Key, Option<Value>)>,
-    deletions: &mut Vec<(Key, Option<Value>)>,
-    now: Now,
-) {
-    let stale = |r: &&Rollout| store.service(r.service).is_none();
-    decisions.extend(store.rollouts().filter(stale).map(|r| (Key::Rollout(r.service), None)));
-    let in_use = LazyCell::new(|| store.tasks().map(|t| t.revision).collect::<BTreeSet<RevisionId>>());
-    let all: Vec<(ServiceId, RevisionId)> = store.all_revisions().collect();
-    for service_revisions in all.chunk_by(|(previous, _), (next, _)| previous == next) {
-        let (service, revisions) = (service_revisions[0].0, service_revisions.iter().map(|(_, revision)| *revision));
-        let (referenced, history) = match store.service(service) {
-            Some(s) => {
-                // A revision from just before the creation can belong to a concurrent creation, which
-                // the next leader may commit instead.
-                let is_kept = |r: &RevisionId| !s.is_revision_of_predecessor(*r) || is_recent(r.hlc, now);
-                (
-                    [Some(s.current), s.previous, s.before_last_write],
-                    revisions.clone().filter(is_kept).count().min(limits::MAX_REVISIONS),
-                )
-            }
-            None if was_removed_recently(store, service, now) => continue,
-            None => ([None; 3], 0),
-        };
-        let excess = revisions.len() - history;
-        let oldest = revisions.take(excess).filter(|r| !referenced.contains(&Some(*r)) && !in_use.contains(r));
-        deletions.extend(oldest.map(|r| (Key::Revision(service, r), None)));
+/// Finds and deletes the garbage during one term.
+pub struct GarbageCollector {
+    node_retention: Duration,
+    /// The services that have changed since the last step.
+    changed_services: BTreeSet<ServiceId>,
+    is_sweep_due: bool,
+    has_changes_since_sweep: bool,
+    last_sweep: MonoTime,
+}
+
+/// The result of one step.
+#[derive(Default)]
+struct Garbage {
+    keys: BTreeSet<Key>,
+    /// Removed nodes whose ids must be listed before `keys` are deleted.
+    nodes: BTreeSet<NodeId>,
+    /// Deleted keys whose tombstones are no longer needed.
+    releases: Vec<Key>,
+}
+
+impl GarbageCollector {
+    /// Creates a collector whose first step is a sweep.
+    pub fn new(tombstone_retention: Duration) -> Self {
+        Self {
+            node_retention: NODE_RETENTION.min(tombstone_retention),
+            changed_services: BTreeSet::new(),
+            is_sweep_due: true,
+            has_changes_since_sweep: false,
+            last_sweep: MonoTime(0),
+        }
     }
-    let already_deleted: BTreeSet<Key> = deletions.iter().map(|(key, _)| key.clone()).collect();
-    let orphaned = store.statuses().filter(|s| store.task(s.task).is_none()).map(|s| Key::TaskStatus(s.task));
-    deletions.extend(orphaned.filter(|key| !already_deleted.contains(key)).map(|key| (key, None)));
+
+    /// Notes that a record has changed.
+    pub fn record_changed(&mut self, key: &Key) {
+        self.has_changes_since_sweep = true;
+        if let Key::Service(service) | Key::Revision(service, _) = key {
+            self.changed_services.insert(*service);
+        }
+    }
+
+    /// Makes the next step a sweep, unless the last one was recent and no record has changed.
+    pub fn schedule_sweep(&mut self, now: MonoTime) {
+        self.is_sweep_due |= self.has_changes_since_sweep || now.since(self.last_sweep) >= IDLE_SWEEP_INTERVAL;
+    }
+
+    /// Deletes garbage. Returns true if it wrote records.
+    ///
+    /// The caller must hold the lease in `term` and must have caught up.
+    pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
+        let (mut garbage, store) = (Garbage::default(), &cluster.store);
+        let mut services = std::mem::take(&mut self.changed_services);
+        if std::mem::take(&mut self.is_sweep_due) {
+            (self.has_changes_since_sweep, self.last_sweep) = (false, now.mono);
+            services.extend(store.all_revisions().map(|(service, _)| service));
+            services.extend(store.rollouts().map(|r| r.service).chain(store.rebalances().map(|r| r.service)));
+            let orphaned = store.statuses().filter(|status| store.task(status.task).is_none());
+            garbage.keys.extend(orphaned.map(|status| Key::TaskStatus(status.task)));
+            garbage.find_in_removed_nodes(cluster, self.node_retention, now);
+            garbage.find_releases(cluster);
+        }
+        services.into_iter().for_each(|service| garbage.find_in_service(service, store, now));
+        garbage.delete(term, cluster, now)
+    }
 }
 
-fn was_removed_recently(store: &Store, service: ServiceId, now: Now) -> bool {
-    store.record(&Key::Service(service)).is_some_and(|removal| is_recent(removal.stamp.hlc, now))
+impl Garbage {
+    /// Finds the revisions beyond the history limit, and the records of a removed service.
+    fn find_in_service(&mut self, service: ServiceId, store: &Store, now: Now) {
+        let mut revisions: Vec<RevisionId> = store.revisions(service).map(|revision| revision.id).collect();
+        let (referenced, history) = if let Some(s) = store.service(service) {
+            // A revision from just before the creation can belong to a concurrent creation, which
+            // the next leader may commit instead.
+            let is_kept =
+                |r: &&RevisionId| !s.is_revision_of_predecessor(**r) || is_recent(r.hlc, REVISION_RETENTION, now);
+            let history = revisions.iter().filter(is_kept).count().min(limits::MAX_REVISIONS);
+            ([Some(s.current), s.previous, s.before_last_write], history)
+        } else {
+            self.add_existing([Key::Rollout(service), Key::Rebalance(service)], store);
+            let removal = store.record(&Key::Service(service)).filter(|removal| !store.is_settled(removal));
+            if removal.is_some_and(|removal| is_recent(removal.stamp.hlc, REVISION_RETENTION, now)) {
+                return;
+            }
+            // A large revision is pushed before the record of its new service.
+            let removed_at = store.record(&Key::Service(service)).map(|removal| removal.write_id().hlc);
+            revisions.retain(|r| Some(r.hlc) < removed_at || !is_recent(r.hlc, REVISION_RETENTION, now));
+            ([None; 3], 0)
+        };
+        let is_in_use = |revision: &RevisionId| store.tasks_of(service).any(|task| task.revision == *revision);
+        let oldest = revisions.iter().take(revisions.len() - history);
+        let unused = oldest.filter(|r| !referenced.contains(&Some(**r)) && !is_in_use(r));
+        self.keys.extend(unused.map(|revision| Key::Revision(service, *revision)));
+    }
+
+    /// Finds the records of removed nodes. They stay while a task, a volume or the voter set refers
+    /// to the node.
+    fn find_in_removed_nodes(&mut self, cluster: &ClusterState, retention: Duration, now: Now) {
+        let store = &cluster.store;
+        let listed = LazyCell::new(|| store.removed_nodes().flat_map(|(_, ids)| ids).collect::<BTreeSet<_>>());
+        let with_volume = LazyCell::new(|| {
+            let nodes = store.volumes().flat_map(|binding| [Some(binding.node), binding.hold.map(|hold| hold.node)]);
+            nodes.flatten().collect::<BTreeSet<_>>()
+        });
+        for node in cluster.members.removed() {
+            let removal = store.record(&Key::NodeSpec(node)).filter(|record| record.value.is_some());
+            if removal.is_some_and(|removal| is_recent(removal.stamp.hlc, retention, now)) {
+                continue;
+            }
+            // The history of a node's own slot ends with the node. Without a description, the
+            // orchestrator cannot detect that the node of a task was removed.
+            let is_obsolete = |task: &&Task| {
+                let has_ended = !task.desired.is_live() || task.is_finished(store.status_of(task));
+                (has_ended && task.slot == Slot::Node(node)) || store.description(node).is_none()
+            };
+            let obsolete = store.tasks_on(node).filter(is_obsolete);
+            self.add_existing(obsolete.flat_map(|task| [Key::Task(task.id), Key::TaskStatus(task.id)]), store);
+            let keys = [Key::NodeSpec(node), Key::NodeDescription(node), Key::NodeName(node), Key::Attachments(node)];
+            let is_unused = || {
+                store.tasks_on(node).next().is_none()
+                    && !with_volume.contains(&node)
+                    && !cluster.lease.voter_set().voters.contains(&node)
+            };
+            if keys.iter().any(|key| store.get(key).is_some()) && is_unused() && self.nodes.len() < FULL_LIST_LEN {
+                self.nodes.extend(Some(node).filter(|node| !listed.contains(node)));
+                self.add_existing(keys, store);
+            }
+        }
+    }
+
+    /// Finds the tombstones of ordered keys that no other record depends on.
+    fn find_releases(&mut self, cluster: &ClusterState) {
+        let store = &cluster.store;
+        // A task distinguishes a removed object from one whose record has not arrived.
+        let referenced = LazyCell::new(|| referenced_objects(cluster));
+        let is_unused = |key: &&Key| match key {
+            Key::Service(id) => store.revisions(*id).next().is_none() && store.tasks_of(*id).next().is_none(),
+            Key::Object(kind, id) => !referenced.contains(&(*kind, *id)),
+            _ => true,
+        };
+        self.releases.extend(store.settled_deletions().filter(is_unused).cloned());
+    }
+
+    fn add_existing(&mut self, keys: impl IntoIterator<Item = Key>, store: &Store) {
+        self.keys.extend(keys.into_iter().filter(|key| store.get(key).is_some()));
+    }
+
+    /// Writes the deletions. Returns true if there were any.
+    fn delete(self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
+        let Self { mut keys, mut nodes, releases } = self;
+        if keys.is_empty() && releases.is_empty() {
+            return false;
+        }
+        let (author, store) = (cluster.me(), &mut cluster.store);
+        let (mut decisions, mut others) = (Vec::new(), Vec::new());
+        if !nodes.is_empty() {
+            for (id, listed) in store.removed_nodes().filter(|(_, listed)| listed.len() < FULL_LIST_LEN) {
+                nodes.extend(listed);
+                keys.insert(Key::RemovedNodes(id));
+            }
+            let id = WriteId { hlc: store.next_timestamp(now), author };
+            others.push((Key::RemovedNodes(id), Some(Value::RemovedNodes(nodes))));
+        }
+        for key in keys.into_iter().filter(|key| store.can_propose(key)) {
+            if key.is_leader_owned() { decisions.push((key, None)) } else { others.push((key, None)) }
+        }
+        let wrote = !decisions.is_empty() || !others.is_empty() || !releases.is_empty();
+        store.write(decisions, term, now);
+        store.propose(others, now);
+        store.release(releases, now);
+        wrote
+    }
 }
 
-fn is_recent(time: Hlc, now: Now) -> bool {
-    time.wall().0 + REVISION_RETENTION.as_millis() as u64 > now.wall.0
+/// Returns the secrets, configs and networks that a service or a task refers to.
+fn referenced_objects(cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)> {
+    let (store, mut objects) = (&cluster.store, BTreeSet::new());
+    let of_services = store.services().flat_map(|service| [service.current, store.effective_revision(service)]);
+    let of_tasks = store.tasks().filter(|task| task.desired.is_live()).map(|task| task.revision);
+    let revisions: BTreeSet<RevisionId> = of_services.chain(of_tasks).collect();
+    let resolver = Resolver::new(cluster.id, store);
+    for container in revisions.into_iter().filter_map(|id| Some(&cluster.specs.get(id)?.task.container)) {
+        objects.extend(container.files.iter().map(|file| (file.kind, file.id.object())));
+        objects.extend(container.networks.iter().map(|network| (ObjectKind::Network, resolver.network_id(network))));
+    }
+    objects
+}
+
+fn is_recent(time: Hlc, retention: Duration, now: Now) -> bool {
+    time.wall().0 + retention.as_millis() as u64 > now.wall.0
 }

@@ -15,6 +15,7 @@ use crate::io::Notice;
 use crate::outbox::Outbox;
 use clock_check::ClockCheck;
 use commits::Commits;
+use garbage::GarbageCollector;
 use peer_lease::Lease;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -37,6 +38,7 @@ use voter_sync::VoterSync;
 /// The leader's role. Its methods do nothing while this node is not the leader.
 pub struct Leader {
     rebalance_delay: Duration,
+    tombstone_retention: Duration,
     state: Option<Box<LeaderState>>,
 }
 
@@ -46,6 +48,7 @@ struct LeaderState {
     voter_sync: VoterSync,
     clock_check: ClockCheck,
     commits: Commits,
+    garbage: GarbageCollector,
     planner: Planner,
     permit_issuer: PermitIssuer,
 }
@@ -60,9 +63,9 @@ pub struct Step {
 }
 
 impl Leader {
-    /// Creates the role of a node that does not lead yet. See [`crate::io::Timing::rebalance_delay`].
-    pub fn new(rebalance_delay: Duration) -> Self {
-        Self { rebalance_delay, state: None }
+    /// Creates the role of a node that does not lead yet. The durations are from [`crate::io::Timing`].
+    pub fn new(rebalance_delay: Duration, tombstone_retention: Duration) -> Self {
+        Self { rebalance_delay, tombstone_retention, state: None }
     }
 
     /// Starts the leader's work after this node has acquired the lease.
@@ -90,6 +93,7 @@ impl Leader {
             voter_sync: VoterSync::new(rng.random_range(1..u64::MAX), now.mono),
             clock_check: ClockCheck::new(store, now.mono),
             commits: Commits::default(),
+            garbage: GarbageCollector::new(self.tombstone_retention),
             planner: Planner::new(
                 term,
                 Orchestrator::new(now.mono, down),
@@ -130,7 +134,7 @@ impl Leader {
         // If the lease is not valid at this instant, make no decisions. A later `Output::Lost` from
         // the lease stops the leader.
         let Some(state) = self.valid_state(&cluster.lease, now.mono) else { return Step::default() };
-        let LeaderState { term, voter_sync, clock_check, commits, planner, permit_issuer, .. } = state;
+        let LeaderState { term, voter_sync, clock_check, commits, garbage, planner, permit_issuer, .. } = state;
         if clock_check.is_clock_wrong(cluster, outbox, now.mono) {
             outbox.warn(
                 "giving up the lease: this node's clock or timestamps differ from those of the other voters by more than a day: correct the clock",
@@ -158,8 +162,16 @@ impl Leader {
             }
             planned |= decisions.write(&mut cluster.store, now);
         }
+        planned |= garbage.step(*term, cluster, now);
         responses.extend(permit_issuer.respond(planner.permits(), cluster, now));
         Step { progressed: confirmed || planned || voter_change_unblocked || !responses.is_empty(), responses }
+    }
+
+    /// Lets the next step search all records for garbage.
+    pub fn schedule_sweep(&mut self, now: MonoTime) {
+        if let Some(state) = &mut self.state {
+            state.garbage.schedule_sweep(now);
+        }
     }
 
     /// Records a commit request for a later step, even while the leader is still catching up.
@@ -191,6 +203,7 @@ impl Leader {
     pub fn record_changed(&mut self, key: &Key) {
         let Some(state) = &mut self.state else { return };
         state.planner.record_changed(key);
+        state.garbage.record_changed(key);
         if matches!(key, Key::Task(_)) {
             state.permit_issuer.recheck();
         }

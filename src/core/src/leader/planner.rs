@@ -1,6 +1,5 @@
 //! Planning: runs the orchestrator and the address allocator, and turns their changes into writes.
 
-use super::garbage;
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
@@ -154,6 +153,7 @@ impl Planner {
             | Key::MetricsSalt
             | Key::RebalancePolicy
             | Key::SwarmSettings
+            | Key::RemovedNodes(_)
             | Key::NodeName(_) => return,
         }
         self.schedule();
@@ -237,10 +237,6 @@ impl Planner {
                 }
             }
         }
-        garbage::collect(&cluster.store, &mut changes, &mut deletions, now);
-        let is_orphaned = |r: &&Rebalance| !r.moves.is_empty() && cluster.store.service(r.service).is_none();
-        let cleared = |r: &Rebalance| Rebalance { service: r.service, moves: Moves::new(), is_automatic: true };
-        proposals.extend(cluster.store.rebalances().filter(is_orphaned).map(cleared).map(rebalance_write));
         Decisions { term: self.term, changes, deletions, proposals, awaited_volumes: plan.awaited_volumes }
     }
 

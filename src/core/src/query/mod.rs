@@ -265,6 +265,7 @@ impl<'a> Query<'a> {
         let describe = |record: &Record| match (&record.key, &record.value) {
             (Key::Service(_), Some(_)) => None,
             (key, _) if !key.is_ordered() || record.is_automatic() => None,
+            (_, None) if record.is_final() || record.is_release() => None,
             (Key::NodeSpec(node), _) => {
                 Some(format!("availability and labels of {}", self.cluster.store.hostname(*node)))
             }

@@ -161,3 +161,28 @@ fn self_removed_node_exits_only_after_ack_or_timeout() {
     }
     assert!(node.stopped && matches!(&node.replies[..], [(RequestId(7), Ok(_))]), "{:?}", node.replies);
 }
+
+#[test]
+fn removed_node_stays_banned_after_its_records_are_collected() {
+    let mut node = SingleNode::new_leader();
+    let (now, spec) = (node.now(), Value::NodeSpec(NodeSpec::new(OTHER)));
+    node.core.cluster.store.write(vec![(Key::NodeSpec(OTHER), Some(spec))], Term::ZERO, now);
+    node.request(Request::RemoveNode { id: OTHER, force: true }).unwrap();
+    for _ in 0..2 {
+        node.advance(limits::TOMBSTONE_RETENTION);
+        (0..100).for_each(|_| node.advance(Duration::from_secs(1)));
+    }
+    assert_eq!(node.core.cluster.store.record(&Key::NodeSpec(OTHER)), None);
+
+    let boot = Boot { durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
+    let mut core = Core::boot(boot, node.now()).unwrap();
+    let record = Record { seq: 1, ..codec::decode(&spec_record(OTHER, false), 1_000).unwrap() };
+    let push = Message::Push { records: vec![record] };
+    core.handle(Event::Message { from: OTHER, bytes: codec::encode(&push) }, node.now());
+    assert!(core.inspect().is_removed(OTHER) && core.cluster.store.record(&Key::NodeSpec(OTHER)).is_none());
+
+    let bytes = core.query().removal_records().remove(&OTHER).unwrap();
+    let mut removed = Core::boot(Boot { node: OTHER, ..SingleNode::boot_config() }, node.now()).unwrap();
+    removed.handle(Event::RemovalRecord { from: ME, bytes }, node.now());
+    assert!(removed.inspect().is_removed(OTHER));
+}

@@ -94,7 +94,6 @@ fn revision_keeps_its_number_when_older_ones_are_deleted() {
         let spec_json = SPEC.replace("nginx", &format!("nginx:{n}"));
         node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
     }
-    node.advance(Duration::from_secs(120));
     let revisions = node.core.query().revisions(service);
     assert!(revisions.len() <= limits::MAX_REVISIONS + 1, "{}", revisions.len());
     // The first revision is kept because the tasks still run it.
