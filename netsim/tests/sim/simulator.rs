@@ -182,6 +182,18 @@ fn invariants_hold_with_late_and_closed_ports_and_faults() {
     }
 }
 
+#[test]
+fn overload_of_all_nodes_marks_none_down_and_detection_recovers() {
+    for (nodes, cost_ms) in [(5, 400), (40, 100), (40, 200)] {
+        let (mut cluster, ..) = BenchCluster::join(nodes, 1);
+        cluster.run(20_000_000);
+        assert_eq!(cluster.measure_overload(cost_ms, 40), 0, "{nodes} nodes, {cost_ms} ms per event");
+        let (times, false_positives) = cluster.measure_crash_detection(1);
+        assert!(times.quantile(0.5) < 3.5 && false_positives == 0, "{nodes} nodes: {times:?}");
+        assert_eq!(cluster.violation(), None);
+    }
+}
+
 /// A change to the core shifts the timing of a run, so each plan is tried with several seeds. If no
 /// seed fails any more, the limitation may be gone: sweep without the exemption, and remove it.
 #[test]

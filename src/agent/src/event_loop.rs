@@ -1,7 +1,11 @@
 //! The event loop: passes events to the core and executes its effects.
+//!
+//! Load must not delay failure detection or the lease. Due timers, finished disk writes, gossip and
+//! lease messages therefore come first. All other queues take turns, so none of them starves.
 
 use crate::address::{AdvertisedAddress, Host};
 use crate::duplicate::{self, RefusedAgent};
+use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
 use crate::{ExitReason, bootstrap, cluster_network};
 use peer_api::agent_handle::{AgentCondition, Command};
@@ -28,7 +32,7 @@ use peer_storage::{Disk, DiskEvent};
 use peer_transport::{Net, NetEvent};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -37,6 +41,11 @@ use tokio_util::sync::CancellationToken;
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the agent checks its address and updates its warnings.
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// After this many urgent events in a row, the other queues get a turn.
+const MAX_URGENT_STREAK: usize = 64;
+/// After working for this long, the loop yields. The transport's tasks that it has woken wait for
+/// the same thread, and the runtime may have no other thread that polls the sockets.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The drivers that the loop controls.
 pub struct Drivers {
@@ -67,7 +76,7 @@ pub struct StreamHandlers {
 /// The queues from which the loop receives events.
 pub struct Inputs {
     pub disk: mpsc::UnboundedReceiver<DiskEvent>,
-    pub net: mpsc::Receiver<NetEvent>,
+    pub net: Inbox,
     pub engine: mpsc::Receiver<EngineEvent>,
     pub mesh: mpsc::Receiver<MeshEvent>,
     pub network: mpsc::Receiver<NetworkEvent>,
@@ -100,6 +109,8 @@ pub struct EventLoop {
     leaving: bool,
     /// True during the first start, until the first write is durable.
     bootstrapping: bool,
+    /// The time spent on events and queries since the loop last yielded.
+    busy_for: Duration,
 }
 
 impl EventLoop {
@@ -124,6 +135,7 @@ impl EventLoop {
             removed: false,
             leaving: false,
             bootstrapping: first_start,
+            busy_for: Duration::ZERO,
         }
     }
 
@@ -140,7 +152,12 @@ impl EventLoop {
         let mut renewal = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
         renewal.reset();
         let mut condition_check = aligned_interval(CONDITION_CHECK_INTERVAL);
+        let mut urgent_streak = 0;
         while self.exit_reason.is_none() {
+            if self.busy_for >= TIME_SLICE {
+                self.busy_for = Duration::ZERO;
+                tokio::task::yield_now().await;
+            }
             if let Some(refusal) = self.drivers.net.refusal() {
                 let (me, condition) = (self.identity.node(), &self.observers.condition);
                 let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
@@ -148,13 +165,14 @@ impl EventLoop {
                 refused.run(&mut self.drivers, &mut inputs, &stop).await;
                 break;
             }
-            let wait = self.core.deadline().map_or(Duration::from_secs(3600), |at| at.since(self.clock.now().mono));
-            // Timers have priority: a late timer makes this node look unhealthy to itself and its
-            // peers.
+            if urgent_streak < MAX_URGENT_STREAK && self.handle_urgent(&mut inputs, urgent_streak == 0) {
+                urgent_streak += 1;
+                continue;
+            }
+            urgent_streak = 0;
             tokio::select! {
-                biased;
                 () = stop.cancelled() => break,
-                () = tokio::time::sleep(wait) => self.handle_event(Event::Wake),
+                () = tokio::time::sleep(self.time_to_deadline()) => self.handle_event(Event::Wake),
                 Some(event) = inputs.disk.recv() => self.on_disk(event),
                 Some(event) = inputs.net.recv() => self.on_net(event),
                 Some(event) = inputs.engine.recv() => {
@@ -206,8 +224,29 @@ impl EventLoop {
         self.exit_reason.unwrap_or(ExitReason::Stopped)
     }
 
+    fn time_to_deadline(&self) -> Duration {
+        self.core.deadline().map_or(Duration::from_secs(3600), |at| at.since(self.clock.now().mono))
+    }
+
+    /// Handles one urgent event. Returns false if there is none.
+    ///
+    /// The core runs its due timers with every event, but not with a query. A new `sleep` is never
+    /// ready at once, so a stream of queries would starve the timers without `check_timers`.
+    fn handle_urgent(&mut self, inputs: &mut Inputs, check_timers: bool) -> bool {
+        if check_timers && self.time_to_deadline().is_zero() {
+            self.handle_event(Event::Wake);
+        } else if let Some(event) = inputs.net.try_recv_urgent() {
+            self.on_net(event);
+        } else if let Ok(event) = inputs.disk.try_recv() {
+            self.on_disk(event);
+        } else {
+            return false;
+        }
+        true
+    }
+
     fn handle_event(&mut self, event: Event) {
-        let now = self.clock.now();
+        let (started_at, now) = (Instant::now(), self.clock.now());
         self.core.handle(event, now);
         if let Some(trace) = &mut self.observers.trace {
             trace.record_state(&self.core, now);
@@ -222,6 +261,7 @@ impl EventLoop {
         self.observers.metrics.record_events(&cluster_events);
         self.observers.events.add(cluster_events);
         self.execute_effects();
+        self.busy_for += started_at.elapsed();
     }
 
     /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
@@ -309,7 +349,11 @@ impl EventLoop {
 
     fn on_command(&mut self, command: Command) {
         match command {
-            Command::Query(query) => query(&self.core),
+            Command::Query(query) => {
+                let started_at = Instant::now();
+                query(&self.core);
+                self.busy_for += started_at.elapsed();
+            }
             Command::Request(request, span, reply) => {
                 self.next_request += 1;
                 let id = RequestId(self.next_request);
@@ -401,9 +445,9 @@ impl EventLoop {
     /// Registers a member's address as its name for the log, until its hostname is known.
     fn name_new_member(&self, node: NodeId) {
         if !log_names::contains(node)
-            && let Some(member) = self.core.query().member_table().iter().find(|member| member.node == node)
+            && let Some(addr) = self.core.query().member_address(node)
         {
-            log_names::insert(node, &member.addr.to_string());
+            log_names::insert(node, &addr.to_string());
         }
     }
 

@@ -6,7 +6,8 @@
 //! - `run` is the lifecycle of the process, and `options` holds its configuration.
 //! - `preflight`, `bootstrap`, `data_plane`, `cluster_network` and `api_tls` are steps of the
 //!   startup.
-//! - `event_loop` passes events to the core and executes its effects.
+//! - `event_loop` passes events to the core and executes its effects. `inbox` orders the
+//!   transport's events for it.
 //! - `address` follows changes of the machine's address, and `duplicate` handles a copied data
 //!   directory.
 //! - [`trace`] records the agent's events in a file.
@@ -20,6 +21,7 @@ mod cluster_network;
 mod data_plane;
 mod duplicate;
 mod event_loop;
+mod inbox;
 mod options;
 mod preflight;
 mod run;
@@ -32,6 +34,7 @@ pub use preflight::{DataDirBaseline, ping_engine};
 pub use run::run;
 
 use crate::event_loop::{Drivers, EventLoop, Inputs, Observers, StreamHandlers};
+use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
 use anyhow::Context;
 use peer_api::agent_handle::AgentHandle;
@@ -282,7 +285,7 @@ impl Agent {
             let observers = Observers { counters, metrics, events, trace, condition: handle.condition().clone() };
             let inputs = Inputs {
                 disk: disk_queue,
-                net: net_events,
+                net: Inbox::new(net_events),
                 engine: engine_events,
                 mesh: mesh_events,
                 network: network_events,

@@ -1,4 +1,5 @@
-//! Tests of agent startup with data directories that are incomplete or belong to another cluster.
+//! Tests of agent startup with data directories that are incomplete or belong to another cluster,
+//! and of the event loop under load.
 
 use super::*;
 use peer_engine::DemoEngine;
@@ -45,6 +46,27 @@ fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let named = files.map(|file| (file.file_name().into_string().unwrap(), std::fs::read(file.path()).unwrap()));
     named.filter(|(name, _)| name != "lock").collect()
+}
+
+/// Regression test: the core's timers did not run while queries were waiting.
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_is_renewed_while_queries_are_always_waiting() {
+    let dir = tempfile::tempdir().unwrap();
+    let agent = start(&config(dir.path())).await.unwrap();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    let client = async || {
+        let mut expiry_times = std::collections::BTreeSet::new();
+        while expiry_times.len() < 3 {
+            assert!(Instant::now() < deadline, "the lease was not renewed");
+            let slow_query = |core: &Core| {
+                std::thread::sleep(Duration::from_millis(5));
+                core.inspect().held_lease(peer_model::time::MonoTime(0)).map(|(_, expires_at)| expires_at)
+            };
+            expiry_times.extend(agent.handle.query(slow_query).await.unwrap());
+        }
+    };
+    futures_util::future::join_all((0..MAX_COMMANDS / 4).map(|_| client())).await;
+    agent.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

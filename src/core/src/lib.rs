@@ -494,10 +494,9 @@ impl Core {
         match output {
             Output::Persist(durable) => {
                 let recovery_state = disk::put(disk::PROMISE_FLOOR, &(durable.promise_floor, durable.restored));
-                self.outbox.persist(vec![disk::put(disk::LEASE, &durable), recovery_state]);
+                self.outbox.persist_lease(vec![disk::put(disk::LEASE, &durable), recovery_state]);
             }
-            Output::Send { to, message } if to == members.me() => self.outbox.loop_back(message),
-            Output::Send { to, message } => members.send(to, &Message::Lease(message), &mut self.outbox),
+            Output::Send { to, message } => members.send_lease(to, message, &mut self.outbox, now.mono),
             Output::Acquired(term) => {
                 self.changes.lease_changed();
                 self.leader.start(term, store, members, &mut self.rng, &mut self.outbox, now);

@@ -4,6 +4,9 @@
 //! promise, acknowledgement or version vector therefore never reports state that a power failure
 //! could undo, and the rest of the core need not track this.
 //!
+//! Lease renewals are the exception. They report only the lease's own state, so they overtake other
+//! writes unless the disk has stalled. See [`Outbox::push_renewal`].
+//!
 //! A failed write is merged with all later writes and retried until it succeeds. Until then,
 //! effects stay held back and this node promises nothing.
 
@@ -17,6 +20,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// A disk counts as stalled if it has not finished the writes of this long ago.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Disk keys to set (`Some`) or delete (`None`).
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
@@ -36,6 +41,10 @@ pub struct Outbox {
     retry: Option<(MonoTime, PersistId)>,
     /// The id of the retry that replaces a failed write, and the error message.
     disk_error: Option<(PersistId, String)>,
+    /// The most recent write of the lease's state.
+    lease_persist: Option<PersistId>,
+    /// The latest write at the time of an earlier renewal, and that time.
+    watched_write: Option<(PersistId, MonoTime)>,
 }
 
 struct OutstandingWrite {
@@ -83,9 +92,27 @@ impl Outbox {
         self.enqueue(GatedOutput::Effect(effect));
     }
 
-    /// Queues a lease message to this node that waits for all writes issued so far.
-    pub fn loop_back(&mut self, message: LeaseMessage) {
-        self.enqueue(GatedOutput::Loopback(message));
+    /// Issues a write of the lease's state. Even renewals wait for it.
+    pub fn persist_lease(&mut self, writes: Writes) {
+        self.lease_persist = Some(self.persist(writes));
+    }
+
+    /// Queues a request to renew the lease, or its response.
+    ///
+    /// It does not wait for unrelated writes, so a busy disk does not cost the lease. It does wait
+    /// if the disk has failed or stalled, so that another voter takes over (rule R9).
+    pub fn push_renewal(&mut self, output: GatedOutput, now: MonoTime) {
+        let unfinished = self.watched_write.filter(|(id, _)| !self.is_durable(*id));
+        let (_, since) = *self.watched_write.insert(unfinished.unwrap_or((self.last_persist(), now)));
+        // After a restart, the first write must be durable. It contains the new generation.
+        let is_lease_durable = self.is_durable(self.lease_persist.unwrap_or(PersistId(1)));
+        if self.disk_error.is_some() || now.since(since) >= STALL_TIMEOUT || !is_lease_durable {
+            return self.enqueue(output);
+        }
+        match output {
+            GatedOutput::Effect(effect) => self.ready.push_back(effect),
+            loopback => self.gated.push_front((PersistId(0), loopback)),
+        }
     }
 
     /// Queues an effect without waiting. The effect must not imply that anything is durable.
@@ -115,7 +142,8 @@ impl Outbox {
         }
     }
 
-    fn enqueue(&mut self, output: GatedOutput) {
+    /// Queues an output that waits for all writes issued so far.
+    pub fn enqueue(&mut self, output: GatedOutput) {
         match (self.outstanding.last_key_value(), output) {
             (Some(_), GatedOutput::Effect(effect)) if is_injected(Bug::AckBeforeFsync) => self.ready.push_back(effect),
             (None, GatedOutput::Effect(effect)) if self.gated.is_empty() => self.ready.push_back(effect),
@@ -285,6 +313,25 @@ mod tests {
         assert!(outbox.is_durable(first) && !outbox.is_durable(second));
         outbox.persisted(second);
         assert_eq!(drain(&mut outbox), ["4"]);
+    }
+
+    #[test]
+    fn renewal_overtakes_other_writes_until_disk_stalls() {
+        let mut outbox = Outbox::default();
+        let renew = |outbox: &mut Outbox, n: u32| {
+            outbox.push_renewal(GatedOutput::Effect(effect(n)), MonoTime(u64::from(n) * 1_250_000));
+            drain(outbox)
+        };
+        outbox.persist_lease(write());
+        assert_eq!(renew(&mut outbox, 0), ["persist 1 (1)"]);
+        outbox.persisted(outbox.last_persist());
+        assert_eq!(drain(&mut outbox), ["0"]);
+        let slow = outbox.persist(write());
+        assert_eq!(renew(&mut outbox, 1), ["persist 2 (1)", "1"]);
+        assert_eq!(renew(&mut outbox, 2), ["2"]);
+        assert!(renew(&mut outbox, 3).is_empty());
+        outbox.persisted(slow);
+        assert_eq!(drain(&mut outbox), ["3"]);
     }
 
     /// Regression: on a full disk, containers were not restarted and the agent did not exit.

@@ -224,6 +224,28 @@ async fn hung_engine_is_reported_unreachable() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn engine_that_slows_down_gradually_stays_reachable() {
+    let mut harness = Harness::new();
+    harness.expect_up().await;
+    for secs in [3, 9, 20] {
+        *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(secs);
+        assert!(matches!(harness.next().await, EngineEvent::Observed(_)), "a list takes {secs} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalls_of_whole_machine_do_not_make_engine_unreachable() {
+    let mut harness = Harness::new();
+    harness.expect_up().await;
+    harness.engine.mode.send_replace(Mode::Hung);
+    for _ in 0..20 {
+        tokio::time::advance(Duration::from_secs(3)).await;
+    }
+    harness.engine.mode.send_replace(Mode::Up);
+    assert!(matches!(harness.next().await, EngineEvent::Observed(_)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn engine_down_at_startup_is_reported_unreachable() {
     let engine = FakeEngine::new();
     engine.mode.send_replace(Mode::Down);

@@ -4,6 +4,10 @@
 //! list covers lost notifications. An engine that hangs, restarts or disappears is reported once as
 //! unreachable, and is then polled. When the engine recovers, the watcher sends `Reachable`
 //! immediately followed by `Observed`.
+//!
+//! The leader replaces the tasks of an unreachable engine, so load must not look like an outage.
+//! The timeouts grow with the duration of the last list, and they do not count time in which this
+//! process was waiting for a CPU.
 
 use super::runner::Shared;
 use super::{ChangeStream, Engine};
@@ -23,6 +27,11 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const SECOND_PING_TIMEOUT: Duration = Duration::from_secs(6);
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// A list or a second ping may also take this multiple of the last successful list's duration.
+const SLOW_ENGINE_MARGIN: u32 = 4;
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeouts elapse in steps of this length. A step that ends late still counts as one step.
+const TIMEOUT_STEP: Duration = Duration::from_millis(100);
 /// Minimum delay between a change notification and the list. The delay grows with the duration of a
 /// list, so that listing remains a small part of the engine's load.
 const MIN_DEBOUNCE: Duration = Duration::from_millis(25);
@@ -44,6 +53,7 @@ pub(super) struct Watcher<E> {
     pending_lists: Vec<OpId>,
     /// When the last list began.
     last_list_at: Instant,
+    /// The duration of the last successful list.
     last_list_duration: Duration,
 }
 
@@ -174,7 +184,11 @@ impl<E: Engine> Watcher<E> {
             return Ok(());
         }
         sleep(INITIAL_BACKOFF).await;
-        with_timeout(SECOND_PING_TIMEOUT, self.shared.engine.ping()).await
+        with_timeout(self.extend_if_slow(SECOND_PING_TIMEOUT), self.shared.engine.ping()).await
+    }
+
+    fn extend_if_slow(&self, limit: Duration) -> Duration {
+        (self.last_list_duration * SLOW_ENGINE_MARGIN).clamp(limit, MAX_TIMEOUT)
     }
 
     async fn publish_with_retry(&mut self) -> Result<(), OpError> {
@@ -215,9 +229,10 @@ impl<E: Engine> Watcher<E> {
 
     async fn list(&mut self) -> Result<Vec<ObservedContainer>, OpError> {
         self.last_list_at = Instant::now();
-        let containers = with_timeout(LIST_TIMEOUT, self.shared.engine.list(self.shared.owner)).await;
+        let limit = self.extend_if_slow(LIST_TIMEOUT);
+        let containers = with_timeout(limit, self.shared.engine.list(self.shared.owner)).await?;
         self.last_list_duration = self.last_list_at.elapsed();
-        containers
+        Ok(containers)
     }
 
     async fn deliver(&mut self, info: Option<EngineInfo>, containers: Vec<ObservedContainer>) -> Result<(), OpError> {
@@ -239,10 +254,13 @@ impl<E: Engine> Watcher<E> {
 }
 
 async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T, OpError>>) -> Result<T, OpError> {
-    match timeout(limit, call).await {
-        Ok(result) => result,
-        Err(_) => Err(OpError::Unreachable(format!("no response within {} s", limit.as_secs()))),
+    let mut call = std::pin::pin!(call);
+    for _ in 0..limit.as_millis().div_ceil(TIMEOUT_STEP.as_millis()) {
+        if let Ok(result) = timeout(TIMEOUT_STEP, &mut call).await {
+            return result;
+        }
     }
+    Err(OpError::Unreachable(format!("no response within {} s", limit.as_secs())))
 }
 
 /// Returns the reason for an `Unreachable` event, without repeating that the engine is unreachable.

@@ -71,7 +71,7 @@ impl Membership {
         let info = self.table.get(node).filter(|info| info.liveness == Liveness::Alive)?;
         let last = info.last_seen.map_or(wait_start, |last_seen| last_seen.max(wait_start));
         (!self.suspicions.is_investigating(node))
-            .then_some(last + self.heartbeats.peers.interval + self.config.probe_rtt / 4)
+            .then_some(last + self.heartbeats.peers.interval + self.timing().probe_rtt / 4)
     }
 
     /// Returns the earliest time at which a heartbeat is overdue.
@@ -138,8 +138,7 @@ impl Membership {
     /// slow.
     pub(super) fn restore_probe_rate(&mut self) {
         if !self.can_probe_slowly() {
-            self.timers
-                .schedule_probe_within(self.config.probe_period * self.suspicions.local_health_multiplier(), self.now);
+            self.timers.schedule_probe_within(self.config.probe_period * self.local_health_multiplier(), self.now);
         }
     }
 }

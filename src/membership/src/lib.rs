@@ -16,9 +16,9 @@
 //!
 //! `neighbors` bounds the number of members that this node exchanges regular messages with.
 //! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
-//! partitions, and `timers` compensates for local stalls. `table` holds the members, `push_pull`
-//! synchronizes the tables of two nodes, and `foca_adapter` and `identity` connect this crate to
-//! foca.
+//! partitions, `timers` compensates for local stalls, and `load` extends the timeouts under load.
+//! `table` holds the members, `push_pull` synchronizes the tables of two nodes, and `foca_adapter`
+//! and `identity` connect this crate to foca.
 //!
 //! # Terms
 //!
@@ -61,6 +61,7 @@ mod foca_adapter;
 mod harness;
 mod heartbeat;
 mod identity;
+mod load;
 mod neighbors;
 mod push_pull;
 mod rejoin;
@@ -76,6 +77,7 @@ use foca_adapter::{FocaAdapter, FocaEffects};
 use heartbeat::HeartbeatMonitor;
 pub use heartbeat::HeartbeatPeers;
 use identity::{Identity, Member as FocaMember};
+use load::LoadMonitor;
 use neighbors::Neighbors;
 pub use neighbors::select_neighbors;
 use peer_model::ids::NodeId;
@@ -219,6 +221,7 @@ pub struct Membership {
     removed: BTreeSet<NodeId>,
     suspicions: SuspicionTable,
     heartbeats: HeartbeatMonitor,
+    load: LoadMonitor,
     gossip_at: Option<MonoTime>,
     schedule: Schedule,
     has_left: bool,
@@ -247,6 +250,7 @@ impl Membership {
             removed: BTreeSet::new(),
             suspicions: SuspicionTable::new(now),
             heartbeats: HeartbeatMonitor::default(),
+            load: LoadMonitor::new(config.probe_rtt),
             gossip_at: None,
             schedule: Schedule::new(now),
             has_left: false,
@@ -267,9 +271,9 @@ impl Membership {
     }
 
     /// Returns Lifeguard's local health multiplier, by which this node slows its probes. It is 1 on
-    /// a healthy node.
+    /// a healthy node in a cluster that is not overloaded.
     pub fn local_health_multiplier(&self) -> u32 {
-        self.suspicions.local_health_multiplier()
+        self.suspicions.local_health_multiplier().max(self.load.slowdown())
     }
 
     /// Returns the failure detector's evidence about every other member.
@@ -409,6 +413,9 @@ impl Membership {
         self.on_direct_message(from);
         if let foca::Message::ForwardedAck { origin, .. } = &header.message {
             self.neighbors.record_answer(origin.node);
+        }
+        if let foca::Message::Ack(number) = header.message {
+            self.load.record_ack(from, number, self.now);
         }
         if header.dst.generation > self.me.generation {
             // The local disk lost a generation, or the sender's table is corrupt. Jump above that
@@ -585,6 +592,12 @@ impl Membership {
         let silent = probed.filter(|_| !effects.sends.is_empty());
         if starts_probe {
             self.update_local_health(effects.timers.iter().any(|(_, timer)| foca_adapter::is_down_timer(timer)));
+            self.load.relax(self.now);
+            for (to, packet) in &effects.sends {
+                if let Ok(foca::Message::Ping(number)) = identity::peek(packet).map(|view| view.header.message) {
+                    self.load.record_probe(to.node, number, self.now);
+                }
+            }
         }
         self.apply_effects(effects, SyncScope::NoMembers, None);
         if let Some(node) = silent {
@@ -601,7 +614,7 @@ impl Membership {
     /// Advances the time and detects local stalls before an input. Returns false if this node has
     /// left.
     fn begin_input(&mut self, now: MonoTime) -> bool {
-        self.deadline.take();
+        let deadline = self.deadline.take();
         let since_last_input = now.since(self.now);
         self.now = self.now.max(now);
         if self.has_left {
@@ -610,6 +623,7 @@ impl Membership {
         // The caller follows every input with `handle_deadline` at the same instant. All work that
         // was due at the last call is therefore done, and no deadline can be overdue by more than
         // the time since that call.
+        let delay = deadline.map_or(Duration::ZERO, |at| now.since(at).min(since_last_input));
         let tolerance = self.config.probe_rtt;
         if since_last_input > tolerance
             && let Some(stall) = self.timers.detect_stall(self.next_heartbeat_deadline(), now, tolerance)
@@ -618,6 +632,7 @@ impl Membership {
             // Other members may have marked this node as down. Start a push-pull to find out.
             self.schedule.push_pull_now(now);
         }
+        self.load.record_late_timer(delay, now);
         true
     }
 
@@ -690,14 +705,10 @@ impl Membership {
                     continue;
                 }
                 identity::Timer::SendIndirectProbe { .. } => {
-                    self.timers.schedule(
-                        TimerEvent::Foca(timer),
-                        after * self.suspicions.local_health_multiplier(),
-                        self.now,
-                    );
+                    self.timers.schedule(TimerEvent::Foca(timer), after * self.local_health_multiplier(), self.now);
                 }
                 identity::Timer::ProbeRandomMember(_) => {
-                    let wait = after * self.suspicions.local_health_multiplier() * self.probe_slowdown();
+                    let wait = after * self.local_health_multiplier() * self.probe_slowdown();
                     self.timers.schedule(TimerEvent::Foca(timer), wait, self.now);
                 }
                 _ => self.timers.schedule(TimerEvent::Foca(timer), after, self.now),
@@ -718,7 +729,7 @@ impl Membership {
             self.open_suspicion(node, timeout);
         }
         if self.swim.has_pending_updates() && self.swim.active_count() > 0 {
-            self.gossip_within(GOSSIP_PERIOD);
+            self.gossip_within(GOSSIP_PERIOD * self.load.slowdown());
         }
         if effects.idle {
             self.table.presume_down_members_alive();

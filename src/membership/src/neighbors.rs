@@ -140,12 +140,14 @@ impl Membership {
             self.mark_suspect(member.id().node);
         }
         self.refresh_neighbors();
-        let multiplier = self.suspicions.local_health_multiplier();
+        self.load.relax(self.now);
+        let multiplier = self.local_health_multiplier();
         self.timers.schedule(TimerEvent::Foca(probe_timer), self.config.probe_period * multiplier, self.now);
         let Some(node) = self.neighbors.queue.pop_front() else { return };
         self.neighbors.queue.push_back(node);
         self.neighbors.unanswered = self.swim.find(node).cloned();
         self.send_packet(node, PING.to_vec());
+        self.load.record_probe(node, 0, self.now);
         self.timers.schedule(TimerEvent::NeighborProbeTimeout, self.config.probe_rtt * multiplier, self.now);
     }
 
@@ -168,6 +170,9 @@ impl Membership {
             return false;
         }
         self.on_direct_message(from);
+        if packet == ACK {
+            self.load.record_ack(from, 0, self.now);
+        }
         if packet == PING {
             self.send_packet(from, ACK.to_vec());
             self.notify_if_marked_down(from);
@@ -219,6 +224,10 @@ impl Membership {
     }
 
     fn send_packet(&mut self, to: NodeId, packet: Vec<u8>) {
+        if packet == PING {
+            // These pings have no number, so the answer must not be matched with an earlier one.
+            self.load.forget_probes(to);
+        }
         self.send_message(to, Message::Gossip(packet), true);
     }
 }

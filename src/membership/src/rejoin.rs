@@ -154,7 +154,7 @@ impl Membership {
             false if self.can_probe_slowly() => PUSH_PULL_PERIOD_IDLE,
             false => PUSH_PULL_PERIOD,
         };
-        self.schedule.push_pull_at = self.now + jittered(period, &mut self.rng);
+        self.schedule.push_pull_at = self.now + jittered(period * self.load.slowdown(), &mut self.rng);
         // Also repair any difference between foca's list and the table that was missed.
         self.sync_table(None, None);
         self.take_over_stale_suspicions();
@@ -174,7 +174,7 @@ impl Membership {
     /// only the node that raises a suspicion has a timeout. If that node failed or the refutation
     /// was lost, the member would otherwise stay suspect forever.
     fn take_over_stale_suspicions(&mut self) {
-        let max_age = STALE_SUSPICION_MULTIPLIER * self.config.suspect_to_down;
+        let max_age = STALE_SUSPICION_MULTIPLIER * self.timing().suspect_to_down;
         let suspects = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Suspect);
         let stale = suspects.filter(|(_, info)| self.now.since(info.since) > max_age).map(|(node, _)| node);
         let stale: Vec<NodeId> = stale.take(STALE_SUSPECTS_PER_TICK).collect();

@@ -162,7 +162,7 @@ impl Membership {
     }
 
     fn isolation_threshold(&self) -> Duration {
-        self.config.probe_period * ISOLATION_PERIODS
+        self.timing().probe_period * ISOLATION_PERIODS
     }
 
     pub(super) fn is_isolated(&self) -> bool {
@@ -227,7 +227,7 @@ impl Membership {
     pub(super) fn start_check(&mut self, node: NodeId) -> Option<&mut Check> {
         if !self.suspicions.checks.contains_key(&node) {
             let member_at_start = self.swim.find(node)?.clone();
-            self.timers.schedule(TimerEvent::CheckTimeout(node), 2 * self.config.probe_rtt, self.now);
+            self.timers.schedule(TimerEvent::CheckTimeout(node), 2 * self.timing().probe_rtt, self.now);
             self.send_member_its_entry(node, true);
             let effects = self.swim.announce(member_at_start.id().clone());
             self.apply_effects(effects, SyncScope::NoMembers, None);
@@ -301,12 +301,12 @@ impl Membership {
     pub(super) fn handle_unresolved_suspicion(&mut self, node: NodeId) {
         if self.table.liveness(node) == Some(Liveness::Suspect) && self.suspicions.expires_at(node).is_none() {
             self.schedule.push_pull_now(self.now);
-            self.timers.schedule(TimerEvent::UnresolvedSuspicionTimeout(node), self.config.probe_period, self.now);
+            self.timers.schedule(TimerEvent::UnresolvedSuspicionTimeout(node), self.timing().probe_period, self.now);
         }
     }
 
     pub(super) fn unresolved_suspicion_timeout(&self) -> Duration {
-        UNRESOLVED_SUSPICION_MULTIPLIER * self.config.suspect_to_down
+        UNRESOLVED_SUSPICION_MULTIPLIER * self.timing().suspect_to_down
     }
 
     /// Returns true if a gossiped report that this generation of `node` is down can be accepted.
@@ -316,9 +316,9 @@ impl Membership {
         if info.liveness >= Liveness::Away || info.generation != generation || info.unresponsive {
             return true;
         }
-        let (last_seen, recent_window) = (info.last_seen, self.config.probe_period + self.config.suspect_to_down);
+        let (last_seen, recent_window) = (info.last_seen, self.timing().probe_period + self.timing().suspect_to_down);
         let seen_recently = last_seen
-            .is_some_and(|at| self.timers.detector_time(self.now).since(at) + self.config.probe_rtt < recent_window);
+            .is_some_and(|at| self.timers.detector_time(self.now).since(at) + self.timing().probe_rtt < recent_window);
         if !seen_recently && self.is_large_cluster() {
             return true;
         }
@@ -390,7 +390,7 @@ impl Membership {
         self.suspicions.open.insert(node, suspicion);
         self.restore_probe_rate();
         self.timers.schedule(TimerEvent::SuspicionTimeout(node), wait, self.now);
-        self.timers.schedule(TimerEvent::RenotifySuspect(node), self.config.probe_period, self.now);
+        self.timers.schedule(TimerEvent::RenotifySuspect(node), self.timing().probe_period, self.now);
         self.send_member_its_entry(node, true);
         self.request_confirmations(node);
     }
@@ -429,7 +429,7 @@ impl Membership {
             self.suspicions.open.remove(&node);
             return;
         }
-        self.timers.schedule(TimerEvent::RenotifySuspect(node), self.config.probe_period, self.now);
+        self.timers.schedule(TimerEvent::RenotifySuspect(node), self.timing().probe_period, self.now);
         self.send_member_its_entry(node, true);
     }
 
@@ -453,16 +453,24 @@ impl Membership {
             self.request_confirmations(node);
             return;
         }
+        // The timer ignores load, which may rise or fall while the suspicion lasts.
+        let slowdown = self.load.slowdown_of(node, self.now);
+        let min_timeout = self.config.suspect_to_down * slowdown;
+        let timeout = suspicion_timeout(min_timeout, suspicion.confirmed.len(), suspicion.confirmers.len());
+        if slowdown > 1 && now < suspicion.since + timeout {
+            suspicion.expires_at = now + self.config.probe_period;
+            return self.timers.schedule(TimerEvent::SuspicionTimeout(node), self.config.probe_period, self.now);
+        }
         if !self.is_isolated() {
             return self.expire_suspicion(node);
         }
         if self.all_suspicions_expired(now) {
             let all: Vec<NodeId> = self.suspicions.open.keys().copied().collect();
             all.into_iter().for_each(|node| self.expire_suspicion(node));
-        } else if now.since(self.suspicions.last_message_at) > MAX_ISOLATION {
+        } else if now.since(self.suspicions.last_message_at) > MAX_ISOLATION * self.load.slowdown() {
             self.mark_all_down();
         } else {
-            self.timers.schedule(TimerEvent::SuspicionTimeout(node), self.config.probe_period, self.now);
+            self.timers.schedule(TimerEvent::SuspicionTimeout(node), self.timing().probe_period, self.now);
         }
     }
 

@@ -41,7 +41,8 @@ const VERSION: u32 = 4;
 const MAX_GROUP_JOBS: usize = 4_096;
 /// A group takes no more requests once it has reached this size.
 const MAX_GROUP_BYTES: usize = 16 * 1024 * 1024;
-const CACHE_BYTES: usize = 32 * 1024 * 1024;
+/// The core keeps all records in memory, so only writes use this cache.
+const CACHE_BYTES: usize = 1024 * 1024;
 
 /// All stored keys and their values.
 pub type Contents = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -2,7 +2,7 @@
 
 use crate::disk;
 use crate::io::{Effect, PersistId};
-use crate::outbox::{Outbox, Writes};
+use crate::outbox::{GatedOutput, Outbox, Writes};
 use peer_lease::Lease;
 use peer_membership::{Member, Membership};
 use peer_model::ids::NodeId;
@@ -198,18 +198,23 @@ impl Members {
     /// member's address is unknown.
     pub fn send(&self, to: NodeId, message: &Message, outbox: &mut Outbox) {
         // These messages are repeated periodically, so a lost message is harmless.
-        let datagram = matches!(
-            message,
-            Message::CompareHash { .. }
-                | Message::HashMatch { .. }
-                | Message::Lease(
-                    LeaseMessage::Propose { .. }
-                        | LeaseMessage::Accepted { .. }
-                        | LeaseMessage::Renew { .. }
-                        | LeaseMessage::Renewed { .. }
-                )
-        );
+        let datagram = matches!(message, Message::CompareHash { .. } | Message::HashMatch { .. });
         self.send_bytes(to, datagram, codec::encode(message), outbox);
+    }
+
+    /// Sends a lease message to a member or to this node. Renewals are repeated, so they are sent
+    /// as datagrams.
+    pub fn send_lease(&self, to: NodeId, message: LeaseMessage, outbox: &mut Outbox, now: MonoTime) {
+        use LeaseMessage::{Accepted, Propose, Renew, Renewed};
+        let is_renewal = matches!(message, Propose { .. } | Accepted { .. } | Renew { .. } | Renewed { .. });
+        let Some(addr) = self.address(to) else { return };
+        let output = if to == self.me {
+            GatedOutput::Loopback(message)
+        } else {
+            let bytes = codec::encode(&Message::Lease(message));
+            GatedOutput::Effect(Effect::Send { to, addr, datagram: is_renewal, bytes })
+        };
+        if is_renewal { outbox.push_renewal(output, now) } else { outbox.enqueue(output) }
     }
 
     /// Like [`Members::send`], for a message that is already encoded.

@@ -539,6 +539,11 @@ impl<'a> Query<'a> {
         self.cluster.members.detector.snapshot()
     }
 
+    /// Returns a member's last known address.
+    pub fn member_address(&self, node: NodeId) -> Option<std::net::SocketAddr> {
+        self.cluster.members.address(node)
+    }
+
     /// Returns true if this node has neighbors and all of them have stored its latest description.
     /// In a small cluster, all other live members are neighbors.
     pub fn is_description_replicated(&self) -> bool {

@@ -104,7 +104,7 @@ pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
     scrape.counter("suspicions_refuted", "Suspicions that were refuted because the node was alive", health.refuted);
     scrape.gauge(
         "local_health_multiplier",
-        "Factor by which this node slows its probes because it may be unhealthy itself; 1 is healthy",
+        "Factor by which this node slows its probes because it may be unhealthy or the cluster is overloaded; 1 is healthy",
         health.local_health_multiplier,
     );
     let name = |id: &NodeId| {
