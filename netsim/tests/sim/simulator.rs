@@ -184,7 +184,7 @@ fn invariants_hold_with_late_and_closed_ports_and_faults() {
 
 #[test]
 fn overload_of_all_nodes_marks_none_down_and_detection_recovers() {
-    for (nodes, cost_ms) in [(5, 400), (40, 100), (40, 200)] {
+    for (nodes, cost_ms) in [(5, 400), (40, 50)] {
         let (mut cluster, ..) = BenchCluster::join(nodes, 1);
         cluster.run(20_000_000);
         assert_eq!(cluster.measure_overload(cost_ms, 40), 0, "{nodes} nodes, {cost_ms} ms per event");

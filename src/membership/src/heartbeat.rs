@@ -120,9 +120,9 @@ impl Membership {
         silent.into_iter().for_each(|node| self.check_and_suspect(node));
     }
 
-    /// Returns true if heartbeats cover every member and there is no sign of a failure.
+    /// Returns true if heartbeats cover every member and there is no sign of a failure or of load.
     pub(super) fn can_probe_slowly(&self) -> bool {
-        self.heartbeats.peers.covers_all_members && self.suspicions.is_idle()
+        self.heartbeats.peers.covers_all_members && self.suspicions.is_idle() && self.load.slowdown() == 1
     }
 
     /// Returns the factor by which heartbeats allow the probe period to grow.

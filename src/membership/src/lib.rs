@@ -569,6 +569,10 @@ impl Membership {
             }
         }
         self.check_late_heartbeats();
+        if self.load.slowdown() > 1 {
+            // Probes measure the load, and the slowdown ends only between two of them.
+            self.restore_probe_rate();
+        }
         while let Some(node) = self.table.overdue(now) {
             let change = self.table.set_down(node, now);
             self.report_change(change, None);

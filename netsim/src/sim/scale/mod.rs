@@ -183,9 +183,9 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
         }
     }
     if is_selected("overload") {
-        for cost_ms in [20, 50, 100, 200] {
-            let row = format!("false positives in 60 s if every event takes {cost_ms} ms");
-            record(&row, cluster.measure_overload(cost_ms, 60).to_string());
+        for cost_ms in [20, 50, 100] {
+            let row = format!("false positives in 40 s if every event takes {cost_ms} ms");
+            record(&row, cluster.measure_overload(cost_ms, 40).to_string());
         }
     }
     if is_selected("failover") {
