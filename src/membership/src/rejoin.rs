@@ -16,6 +16,7 @@ use super::identity::{self, Identity, Member as FocaMember};
 use super::{FocaAdapter, Membership, Output, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::limits::MAX_DIRECT_PUSH_NODES;
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
 use peer_model::wire::message::MemberState;
@@ -29,7 +30,9 @@ const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
 /// The announcement period while this node is alone, for [`STARTUP_PHASE`] after a start.
 const ANNOUNCE_PERIOD_ALONE: Duration = Duration::from_secs(1);
 const STARTUP_PHASE: Duration = Duration::from_secs(10);
-const ANNOUNCES_PER_TICK: usize = 32;
+/// The number of announcements at a time if more members are missing than a small cluster has. Each
+/// one needs a TLS handshake, and one response is enough to receive the whole table.
+const ANNOUNCES_IN_LARGE_CLUSTER: usize = 8;
 const PUSH_PULL_PERIOD: Duration = Duration::from_secs(5);
 /// The push-pull period while heartbeats replace most probes.
 const PUSH_PULL_PERIOD_IDLE: Duration = Duration::from_secs(10);
@@ -139,7 +142,10 @@ impl Membership {
         if presumed_alive_first {
             unreachable.sort_by_key(|(presumed_alive, _)| !presumed_alive);
         }
-        for (_, identity) in unreachable.into_iter().take(ANNOUNCES_PER_TICK) {
+        if unreachable.len() > MAX_DIRECT_PUSH_NODES {
+            unreachable.truncate(ANNOUNCES_IN_LARGE_CLUSTER);
+        }
+        for (_, identity) in unreachable {
             let effects = self.swim.announce(identity);
             self.apply_effects(effects, SyncScope::NoMembers, None);
         }
