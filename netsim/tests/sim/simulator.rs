@@ -96,6 +96,13 @@ fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {
     assert!(large.bytes < 1.3 * small.bytes, "{small:?} and {large:?}");
 }
 
+/// Collection needs an acknowledgement from every member, including those that are not neighbors.
+#[test]
+fn large_cluster_collects_tombstones() {
+    let secs = BenchCluster::time_to_collect_tombstones(36, 1);
+    assert!(secs.is_some_and(|secs| secs > 10.0), "{secs:?}");
+}
+
 /// The first node leads at the start, and the update gives it something to write.
 #[test]
 fn leader_that_cannot_make_progress_is_replaced() {

@@ -25,7 +25,7 @@ use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{MAX_DELTA_BYTES, MAX_DELTA_RECORDS};
 use peer_model::record::{LogId, Record, Value};
-use peer_model::time::{MonoTime, Now};
+use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -156,6 +156,19 @@ impl Store {
                 self.collected_by_peers.insert(*position);
             }
         }
+    }
+
+    /// Returns those of `members` that have not acknowledged a tombstone that was written before
+    /// `horizon`. Anti-entropy with such a member provides the acknowledgement.
+    pub fn members_delaying_collection(&self, members: impl Iterator<Item = NodeId>, horizon: WallTime) -> Vec<NodeId> {
+        let mut needed = VersionVector::new();
+        for record in self.records.tombstones().filter(|record| record.stamp.hlc.wall() < horizon) {
+            let (log, number) = record.position();
+            if self.peer_progress.is_tracked(log) {
+                needed.entry(log).and_modify(|highest| *highest = number.max(*highest)).or_insert(number);
+            }
+        }
+        members.filter(|node| needed.iter().any(|(log, number)| !self.peer_has(*node, *log, *number))).collect()
     }
 
     /// Handles [`Message::Push`]. Returns the records that were new to this node. In a large

@@ -33,6 +33,11 @@ impl PeerProgress {
         self.acked.get(&(node, log)).copied().unwrap_or(0)
     }
 
+    /// Returns true if acknowledgements of `log` are recorded for all nodes.
+    pub fn is_tracked(&self, log: LogId) -> bool {
+        self.tracked_logs.contains(&log)
+    }
+
     /// Records versions that `from` has acknowledged. Versions only increase, so a delayed older
     /// message has no effect.
     pub fn record_ack<'a>(&mut self, from: NodeId, versions: impl IntoIterator<Item = (&'a LogId, &'a u32)>) {

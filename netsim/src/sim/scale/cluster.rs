@@ -121,6 +121,25 @@ impl BenchCluster {
         (cluster.run_until(120 * SECOND, 10 * MS, grown) - start) as f64 / 1e6
     }
 
+    /// Removes a service from a cluster that keeps tombstones for only 10 s. Returns the seconds
+    /// until all nodes have collected the tombstones of its tasks, or `None` after ten minutes.
+    pub fn time_to_collect_tombstones(nodes: usize, seed: u64) -> Option<f64> {
+        let mut plan = plan(nodes, seed);
+        plan.conditions.tombstone_retention_s = Some(10);
+        let mut cluster = Self { world: World::for_benchmark(&plan, SECOND), rng: Rng::for_purpose(seed, "scale") };
+        let has_task_records = |c: &Self| {
+            let is_task = |record: &Record| matches!(record.key, Key::Task(_));
+            c.world.cluster.nodes.running_cores().any(|(_, core)| core.inspect().store().records().any(is_task))
+        };
+        cluster.run(10 * SECOND);
+        cluster.run_operation(0, Op::Create { service: "scale".to_owned(), spec: ServiceParams::plain(3, 8_080) });
+        cluster.run_until(TIMEOUT_US, SECOND, has_task_records);
+        cluster.run_operation(0, Op::RemoveService { service: "scale".to_owned() });
+        let start = cluster.world.ctx.now;
+        let end = cluster.run_until(600 * SECOND, SECOND, |c| !has_task_records(c));
+        (!has_task_records(&cluster)).then(|| (end - start) as f64 / 1e6)
+    }
+
     fn size(&self) -> usize {
         self.world.cluster.nodes.len()
     }

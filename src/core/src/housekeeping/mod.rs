@@ -10,7 +10,7 @@ use crate::outbox::Outbox;
 use clock_jump::ClockJumpDetector;
 use orphans::OrphanTracker;
 use peer_model::ids::NodeId;
-use peer_model::time::{MonoTime, Now};
+use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
 use peer_store::Store;
@@ -32,6 +32,8 @@ pub struct Housekeeping {
     clock_jumps: ClockJumpDetector,
     /// The encoded member table that was last written to disk.
     members_persisted: Vec<u8>,
+    /// The member that was last contacted for its acknowledgement of tombstones.
+    last_contacted: Option<NodeId>,
 }
 
 impl Housekeeping {
@@ -43,6 +45,7 @@ impl Housekeeping {
             tombstone_retention,
             clock_jumps: ClockJumpDetector::new(now),
             members_persisted: Vec::new(),
+            last_contacted: None,
         }
     }
 
@@ -63,6 +66,23 @@ impl Housekeeping {
         if self.clock_jumps.stable_for(now) >= MIN_CLOCK_STABILITY.min(self.tombstone_retention) {
             let nodes: Vec<NodeId> = store.nodes().into_iter().filter(|n| !members.is_removed(*n)).collect();
             store.collect_tombstones(&nodes, self.tombstone_retention, now);
+            self.request_acknowledgement(store, members, now);
+        }
+    }
+
+    /// Starts anti-entropy with one member whose acknowledgement an expired tombstone needs. In a
+    /// large cluster, regular anti-entropy reaches only the neighbors.
+    fn request_acknowledgement(&mut self, store: &mut Store, members: &Members, now: Now) {
+        if !members.is_large_cluster() {
+            return;
+        }
+        let horizon = WallTime(now.wall.0.saturating_sub(self.tombstone_retention.as_millis() as u64));
+        let delaying = store.members_delaying_collection(members.reachable(), horizon);
+        // Each node starts after its own id, so the nodes contact different members.
+        let previous = self.last_contacted.unwrap_or(members.me());
+        self.last_contacted = delaying.iter().find(|node| **node > previous).or(delaying.first()).copied();
+        if let Some(node) = self.last_contacted {
+            store.start_anti_entropy(node);
         }
     }
 }
