@@ -99,7 +99,7 @@ impl Membership {
         self.table.iter().filter(|(_, info)| info.liveness < Liveness::Away).map(|(node, _)| node).collect()
     }
 
-    /// Selects the neighbors at once if a large cluster has none, instead of before the next probe.
+    /// Selects the neighbors at once if this node has none in a large cluster.
     pub(super) fn ensure_neighbors(&mut self) {
         if !self.is_large_cluster() {
             self.neighbors = Neighbors::default();
