@@ -128,6 +128,13 @@ fn invariants_hold_when_names_are_created_again_during_collection() {
     }
 }
 
+/// Collection needs an acknowledgement from every member, including those that are not neighbors.
+#[test]
+fn large_cluster_collects_tombstones() {
+    let secs = BenchCluster::time_to_collect_tombstones(36, 1);
+    assert!(secs.is_some_and(|secs| secs > 10.0), "{secs:?}");
+}
+
 /// The first node leads at the start, and the update gives it something to write.
 #[test]
 fn leader_that_cannot_make_progress_is_replaced() {
