@@ -125,6 +125,7 @@ impl Core {
         let deadlines = [
             self.cluster.members.detector.deadline(),
             self.cluster.lease.deadline(),
+            self.cluster.store.deadline(),
             self.outbox.deadline(),
             self.replication.deadline(),
             self.pending_writes.deadline(&self.outbox),
@@ -305,6 +306,7 @@ impl Core {
             local.worker.handle_deadline(now);
         }
         outbox.handle_deadline(now.mono);
+        cluster.store.handle_deadline(now.mono);
         if replication.anti_entropy.deadline() <= now.mono {
             let mut awaited: Vec<NodeId> = self.pending_writes.awaited_voters(cluster).collect();
             awaited.extend(self.leader.lagging_voters(cluster));

@@ -74,6 +74,7 @@ use slot_index::{Mark, SlotIndex};
 use soft_state::SoftState;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use task_overlay::TaskOverlay;
@@ -143,6 +144,8 @@ struct ServiceReconciler<'a> {
     desired_state_changed: bool,
     /// Caches whether a task of the second revision must be replaced in order to run the first.
     needs_replacement: RefCell<BTreeMap<(RevisionId, RevisionId), bool>>,
+    /// Caches the results of [`Self::failures_by_node`].
+    failures_by_node: RefCell<BTreeMap<RevisionId, Rc<BTreeMap<NodeId, u32>>>>,
     stored_rollout: Option<&'a Rollout>,
     rollout: Option<Rollout>,
     volumes: &'a mut VolumeTable,
@@ -186,6 +189,7 @@ impl<'a> ServiceReconciler<'a> {
             worklist,
             desired_state_changed: false,
             needs_replacement: RefCell::default(),
+            failures_by_node: RefCell::default(),
             stored_rollout: input.records.rollout(service.id),
             rollout: input.current_rollout(service).cloned(),
             volumes,

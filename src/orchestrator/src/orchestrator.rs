@@ -114,15 +114,11 @@ impl Orchestrator {
             changed.extend((plan.changes.len() > change_count).then_some(id));
         }
         plan.awaited_volumes = context.volumes.finish(&mut plan.changes);
-        let is_settled = |id| !changed.contains(&id) && !worklist.is_due(id);
-        rebalance::rebalance_automatically(
-            input,
-            is_settled,
-            soft_state,
-            reservations.scheduler(),
-            now.mono,
-            &mut plan,
-        );
+        // The check needs the reconciled records of all services, so it waits for the due ones.
+        if !worklist.has_due() {
+            let scheduler = reservations.scheduler();
+            rebalance::rebalance_automatically(input, &changed, soft_state, scheduler, now.mono, &mut plan);
+        }
         plan.wake_at = earlier_deadline(worklist.deadline(now.mono), soft_state.next_engine_loss(now.mono));
         // The caller may drop a change without a write. Its reservation must then be released.
         let tasks =

@@ -12,6 +12,7 @@ use peer_model::spec::ServiceSpec;
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
 use peer_scheduler::{NoSuitableNode, PlacementRequest, ReplacedTask, UnsuitableNode};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -156,14 +157,17 @@ impl ServiceReconciler<'_> {
 
     /// Counts the tasks of `revision` that failed on each node. Tasks that recovered long ago are
     /// ignored, so that other nodes are not overloaded.
-    pub(super) fn failures_by_node(&self, revision: RevisionId) -> BTreeMap<NodeId, u32> {
-        let mut failures = BTreeMap::new();
-        for failure in self.index.failures.values().flatten().filter(|failure| failure.revision == revision) {
-            if failure.recovered_at.is_none_or(|at| self.now.wall.since(at) < FAILURE_PENALTY_DURATION) {
-                *failures.entry(failure.node).or_default() += 1;
+    pub(super) fn failures_by_node(&self, revision: RevisionId) -> Rc<BTreeMap<NodeId, u32>> {
+        let count = || {
+            let mut failures = BTreeMap::new();
+            for failure in self.index.failures.values().flatten().filter(|failure| failure.revision == revision) {
+                if failure.recovered_at.is_none_or(|at| self.now.wall.since(at) < FAILURE_PENALTY_DURATION) {
+                    *failures.entry(failure.node).or_default() += 1;
+                }
             }
-        }
-        failures
+            Rc::new(failures)
+        };
+        self.failures_by_node.borrow_mut().entry(revision).or_insert_with(count).clone()
     }
 
     /// Shuts down rejected tasks whose host port is used by a serving task of another slot.

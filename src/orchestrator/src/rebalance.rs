@@ -49,10 +49,10 @@ pub fn plan_rebalance(input: &ReconcileInput, services: &[ServiceId]) -> Vec<Res
 /// Starts the rebalancings that the cluster's policy asks for, if a check is due. Moves tasks only
 /// to nodes that have been ready for the rebalancing delay, so that a flapping node causes no churn.
 ///
-/// `is_settled` returns whether a service's records are reconciled and unchanged in this plan.
+/// Skips the services in `changed`, because this plan makes their records outdated.
 pub(super) fn rebalance_automatically(
     input: &ReconcileInput,
-    is_settled: impl Fn(ServiceId) -> bool,
+    changed: &BTreeSet<ServiceId>,
     soft_state: &mut SoftState,
     scheduler: &Scheduler,
     now: MonoTime,
@@ -64,7 +64,7 @@ pub(super) fn rebalance_automatically(
     let mut scheduler = scheduler.clone();
     for service in input.records.services() {
         let id = service.id;
-        let is_candidate = input.moves(id).is_none() && is_settled(id) && soft_state.may_rebalance(id, now);
+        let is_candidate = input.moves(id).is_none() && !changed.contains(&id) && soft_state.may_rebalance(id, now);
         let Some(distribution) = is_candidate.then(|| Distribution::of(service, input).ok()).flatten() else {
             continue;
         };

@@ -210,6 +210,8 @@ impl ServiceReconciler<'_> {
         replaces: Option<TaskId>,
         desired: DesiredState,
     ) {
+        // The placement depends on the slot's history.
+        self.tasks.load(slot);
         // This includes a task that refills a slot after a node failure, because it also runs the
         // new revision.
         let in_rollout = self.rollout.as_ref().is_some_and(|r| r.state.is_active());

@@ -65,8 +65,8 @@ impl Worklist {
         self.due.add(service, scope);
     }
 
-    pub fn is_due(&self, service: ServiceId) -> bool {
-        self.due.0.contains_key(&service)
+    pub fn has_due(&self) -> bool {
+        !self.due.0.is_empty()
     }
 
     /// Removes and returns the next due service.

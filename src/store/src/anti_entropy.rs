@@ -8,9 +8,9 @@
 //! atomically.
 //!
 //! Invariant: the store contains exactly the records that its version vector covers. A push
-//! advances the version vector only if it leaves no gap. Records after a gap are dropped and
-//! requested again. If they were stored and the missing record was lost with its author, they could
-//! never be replicated further.
+//! advances the version vector only if it leaves no gap. Records after a gap wait briefly in
+//! [`super::early_records`], and are then dropped and requested again. If they were stored and the
+//! missing record was lost with its author, they could never be replicated further.
 //!
 //! Each node collects tombstones independently. It then removes a log with no remaining records
 //! from its version vector, but remembers how far it had that log (`VersionTracker::highest_ever`).
@@ -173,11 +173,39 @@ impl Store {
 
     /// Handles [`Message::Push`]. Returns the records that were new to this node. In a large
     /// cluster the caller forwards them to other nodes.
-    pub fn handle_push(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
+    pub fn handle_push(&mut self, from: NodeId, records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
+        let mut unseen = self.merge_push(from, records, now);
+        unseen.extend(self.merge_early_records(now));
+        unseen
+    }
+
+    /// Merges the buffered records whose gap has closed. Returns those that were new to this node.
+    pub(super) fn merge_early_records(&mut self, now: Now) -> Vec<Arc<Record>> {
+        let mut unseen = Vec::new();
+        while let Some((from, records)) = self.early_records.pop_ready(&self.versions) {
+            unseen.extend(self.merge_push(from, records, now));
+        }
+        unseen
+    }
+
+    /// Returns when [`Store::handle_deadline`] must be called next.
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.early_records.deadline()
+    }
+
+    /// Requests the records that pushes have skipped, if they have not arrived in time.
+    pub fn handle_deadline(&mut self, now: MonoTime) {
+        for sender in self.early_records.take_overdue_senders(now) {
+            if !self.is_receiving_delta(now) {
+                self.repair_gap(sender);
+            }
+        }
+    }
+
+    fn merge_push(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
         records.sort_by_key(Record::position);
-        let mut new_records = Vec::new();
+        let (mut new_records, mut unseen) = (Vec::new(), Vec::new());
         let mut changed_logs = BTreeSet::new();
-        let mut has_gap = false;
         let mut acked = VersionVector::new();
         // The sender has the records that it pushed. If it forwards this node's own writes, it may
         // still lack later ones.
@@ -191,23 +219,23 @@ impl Store {
             if blocked_logs.contains(&log) || (number > known && self.check_too_far_ahead(&record, now)) {
                 blocked_logs.insert(log);
             } else if number > known.saturating_add(1) && !is_injected(Bug::VersionVectorSkipsGap) {
-                has_gap = true;
+                self.early_records.insert(from, record, now.mono);
             } else if number > known {
+                // A record of an emptied log is not new. Nodes would otherwise relay it forever.
+                let is_unseen = number > self.versions.highest_ever(log);
                 self.versions.set(log, number);
                 changed_logs.insert(log);
                 acked.insert(log, number);
                 let record = (self.allocator)(record);
                 self.merge(&record);
+                unseen.extend(is_unseen.then(|| record.clone()));
                 new_records.push(record);
             }
         }
         self.peer_progress.record_ack(from, &peer_versions);
         self.commit(&new_records, changed_logs);
         self.send(from, Message::PushAck { versions: acked });
-        if has_gap && !self.is_receiving_delta(now.mono) {
-            self.repair_gap(from);
-        }
-        new_records
+        unseen
     }
 
     /// Starts anti-entropy for all logs after a gap in one log. A missing record may have been
@@ -310,7 +338,7 @@ pub fn records_per_message(records: &[Record]) -> usize {
 
 /// Estimates the encoded size of a record in bytes. Record types that are always small use a
 /// constant.
-fn estimated_size(record: &Record) -> usize {
+pub(super) fn estimated_size(record: &Record) -> usize {
     let lineage = 32 * record.lineage.writes().len();
     lineage
         + match &record.value {

@@ -85,10 +85,10 @@ impl Store {
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.detect_disk_rollback(&page.up_to);
         self.peer_progress.record_ack(from, &page.up_to);
-        match self.reassemble_delta(from, page, now.mono) {
-            Some(delta) => self.merge_delta(from, delta, now),
-            None => false,
-        }
+        let Some(delta) = self.reassemble_delta(from, page, now.mono) else { return false };
+        let is_complete = self.merge_delta(from, delta, now);
+        self.merge_early_records(now);
+        is_complete
     }
 
     /// Returns true while a paged delta is being received. The store receives only one at a time,

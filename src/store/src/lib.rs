@@ -23,6 +23,7 @@
 
 mod anti_entropy;
 mod delta;
+mod early_records;
 mod ordering;
 mod peer_progress;
 mod records;
@@ -34,6 +35,7 @@ pub use delta::Delta;
 mod tests;
 
 use delta::PartialDelta;
+use early_records::EarlyRecords;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
@@ -82,6 +84,7 @@ pub struct Store {
     versions: VersionTracker,
     peer_progress: PeerProgress,
     partial_delta: Option<PartialDelta>,
+    early_records: EarlyRecords,
     /// The highest hybrid timestamp that this node has issued or accepted.
     clock: Hlc,
     /// The log of the current generation.
@@ -195,6 +198,7 @@ impl Store {
             versions: VersionTracker::default(),
             peer_progress: PeerProgress::default(),
             partial_delta: None,
+            early_records: EarlyRecords::default(),
             clock: Hlc::default(),
             own_log: LogId { author: me, generation: 0 },
             own_number: 0,

@@ -75,6 +75,15 @@ impl TestCluster {
         }
     }
 
+    /// Advances the time until no store waits for the gaps in its pushes any more.
+    fn expire_gaps(&mut self) {
+        self.now += 1_000;
+        for id in self.stores.keys().copied().collect::<Vec<_>>() {
+            self.stores.get_mut(&id).unwrap().handle_deadline(time_at(self.now).mono);
+            self.process_outputs(id);
+        }
+    }
+
     fn write(&mut self, id: NodeId, label: &str) {
         let now = self.now();
         let spec = NodeSpec { labels: BTreeMap::from([(label.to_owned(), String::new())]), ..NodeSpec::new(node(200)) };
@@ -163,6 +172,8 @@ fn push_reaches_all_nodes_and_lost_push_is_requested() {
     cluster.in_flight.clear();
     cluster.write(node(1), "c");
     // The receivers detect the gap and request the lost write. No version vector skips it.
+    cluster.deliver_all();
+    cluster.expire_gaps();
     cluster.deliver_all();
     cluster.assert_converged();
 }

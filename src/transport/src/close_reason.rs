@@ -54,6 +54,8 @@ pub enum ConnectFailure {
     WrongCa,
     /// Either side rejected the connection for another reason, which the string describes.
     Rejected(String),
+    /// The peer has too many connections or joins in progress, or is shutting down.
+    Busy,
     /// The peer did not respond, or the connection was lost. The string describes the cause.
     Unreachable(String),
     /// The host is up, but reports that the agent's port is closed.
@@ -71,6 +73,7 @@ impl std::fmt::Display for ConnectFailure {
                 f.write_str("the cluster's CA does not match the token: this token belongs to another cluster")
             }
             ConnectFailure::Rejected(message) | ConnectFailure::Unreachable(message) => f.write_str(message),
+            ConnectFailure::Busy => f.write_str("the peer is overloaded or shutting down"),
             ConnectFailure::PortClosed => f.write_str("no agent is listening on that port"),
         }
     }
@@ -100,6 +103,7 @@ fn reason_text(code: VarInt) -> &'static str {
 pub fn classify(error: &ConnectionError) -> ConnectFailure {
     match error {
         ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => ConnectFailure::Banned,
+        ConnectionError::ApplicationClosed(close) if close.error_code == BUSY => ConnectFailure::Busy,
         ConnectionError::ApplicationClosed(close) => ConnectFailure::Rejected(printable(&close.reason)),
         ConnectionError::ConnectionClosed(close) => classify_code(close.error_code, || printable(&close.reason), true),
         ConnectionError::TransportError(error) if error.reason.contains(WRONG_CA) => ConnectFailure::WrongCa,
@@ -131,9 +135,7 @@ fn classify_code(code: TransportErrorCode, reason_phrase: impl FnOnce() -> Strin
             "the peer's certificate is not valid according to this node's clock; check both clocks".to_owned(),
         ),
         ALERT_NO_PROTOCOL => ConnectFailure::Rejected("the peer supports no compatible protocol version".to_owned()),
-        _ if code == TransportErrorCode::CONNECTION_REFUSED => {
-            ConnectFailure::Rejected("the peer is overloaded or shutting down".to_owned())
-        }
+        _ if code == TransportErrorCode::CONNECTION_REFUSED => ConnectFailure::Busy,
         // rustls adds this prefix to the messages of custom verifiers.
         _ => match reason_phrase().trim_start_matches("unexpected error: ") {
             "" => ConnectFailure::Rejected(code.to_string()),
@@ -175,7 +177,7 @@ mod tests {
         assert_eq!(classify(&ConnectionError::ConnectionClosed(close)), expected);
         let close = ApplicationClose { error_code: BANNED, reason: Bytes::new() };
         assert_eq!(classify(&ConnectionError::ApplicationClosed(close)), ConnectFailure::Banned);
-        let close = ApplicationClose { error_code: BUSY, reason: Bytes::from_static(b"later\x1b[2J") };
+        let close = ApplicationClose { error_code: STOPPING, reason: Bytes::from_static(b"later\x1b[2J") };
         assert_eq!(
             classify(&ConnectionError::ApplicationClosed(close)),
             ConnectFailure::Rejected("later [2J".to_owned())

@@ -9,7 +9,7 @@ use super::dial::canonical;
 use super::port_probe;
 use super::tls;
 use super::{Timing, quic_config};
-use peer_identity::{Identity, NodeName, PemBundle, Token, certs, digest};
+use peer_identity::{Identity, NodeName, PemBundle, Token, certs, digest, random};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::time::WallTime;
@@ -23,7 +23,11 @@ use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+
+/// How often a join is repeated if the server is busy, and the average pause before each attempt.
+const BUSY_RETRIES: u32 = 30;
+const BUSY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Time limit for the QUIC handshake. After it, the next address is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -131,6 +135,12 @@ pub enum JoinError {
         /// The server's reason, safe to print.
         reason: String,
     },
+    /// The server had no capacity for this join, also when it was repeated.
+    #[error("{addr} is overloaded or shutting down: try again, or join through another node")]
+    Busy {
+        /// The server's address.
+        addr: SocketAddr,
+    },
     /// The token is wrong, or this address has sent too many wrong tokens.
     #[error("refused by {addr}: {reason}")]
     TokenRejected {
@@ -156,8 +166,8 @@ pub enum JoinError {
 /// which this node will be reachable.
 ///
 /// # Errors
-/// An unreachable address is skipped, and is reported only if it is the last. Any other error is
-/// returned immediately.
+/// An unreachable address is skipped, and is reported only if it is the last. A busy server is
+/// retried for about a minute. Any other error is returned immediately.
 pub async fn join(
     addrs: &[SocketAddr],
     token: &Token,
@@ -167,7 +177,20 @@ pub async fn join(
 ) -> Result<JoinOutcome, JoinError> {
     let mut last_error = JoinError::NoAddress;
     for addr in addrs {
-        match join_at(*addr, token, hostname, listen, now).await {
+        let mut result = join_at(*addr, token, hostname, listen, now).await;
+        for attempt in 0..BUSY_RETRIES {
+            if !matches!(result, Err(JoinError::Busy { .. })) {
+                break;
+            }
+            if attempt == 0 {
+                tracing::info!(%addr, "the node is busy with other joins; waiting");
+            }
+            // Machines that were started together must not retry together.
+            let jitter = random::number().map_or(0.5, |number| number as f64 / u64::MAX as f64);
+            sleep(BUSY_RETRY_DELAY.mul_f64(0.5 + jitter)).await;
+            result = join_at(*addr, token, hostname, listen, now).await;
+        }
+        match result {
             Err(error @ JoinError::Unreachable { .. }) => last_error = error,
             result => return result,
         }
@@ -294,6 +317,7 @@ fn to_join_error(addr: SocketAddr, failure: ConnectFailure) -> JoinError {
         ConnectFailure::Unreachable(reason) => {
             unreachable_error(addr, format!("{reason} (check that the agent is running and that its UDP port is open)"))
         }
+        ConnectFailure::Busy => JoinError::Busy { addr },
         other => JoinError::Rejected { addr, reason: other.to_string() },
     }
 }

@@ -85,6 +85,12 @@ pub struct PlannedTask<'a> {
     pub new_networks: Option<Vec<ObjectId>>,
 }
 
+impl PlannedTask<'_> {
+    fn is_waiting(&self) -> bool {
+        self.task.node.is_none() && self.task.desired.is_live()
+    }
+}
+
 /// What has changed since the allocator last ran, apart from the tasks that still exist.
 pub struct Changes<'a> {
     /// The stored virtual IPs of each service that has changed, was removed or has a changed task.
@@ -128,6 +134,8 @@ struct Usage {
     tasks: BTreeMap<TaskId, (ServiceId, Addresses)>,
     /// The live tasks of each service on each network.
     live_tasks: BTreeSet<(ServiceId, ObjectId, TaskId)>,
+    /// The live tasks that have no node.
+    waiting: BTreeSet<TaskId>,
     /// The networks on which one change can affect other records: those that are full, that had a
     /// clash, or that were removed.
     constrained: BTreeSet<ObjectId>,
@@ -199,7 +207,13 @@ impl Allocator {
         tasks: &mut [PlannedTask<'_>],
         now: WallTime,
     ) -> Option<Writes> {
-        let mut usage = self.usage.take().filter(|_| self.shortages.is_empty())?;
+        let mut usage = self.usage.take()?;
+        // A shortage ends when no task is waiting any more.
+        let not_waiting = tasks.iter().filter(|planned| !planned.is_waiting()).map(|planned| &planned.task.id);
+        let mut gone = not_waiting.chain(&changes.deleted_tasks);
+        if !self.shortages.is_empty() && gone.any(|id| usage.waiting.contains(id)) {
+            return None;
+        }
         usage.touched.clear();
         for id in tasks.iter().map(|planned| &planned.task.id).chain(&changes.deleted_tasks) {
             usage.forget_task(*id).into_iter().for_each(|addresses| usage.release(&addresses));
@@ -246,6 +260,7 @@ impl Usage {
             virtual_ips: BTreeMap::new(),
             tasks: BTreeMap::new(),
             live_tasks: BTreeSet::new(),
+            waiting: BTreeSet::new(),
             constrained: removed,
             touched: BTreeSet::new(),
         }
@@ -285,14 +300,16 @@ impl Usage {
 
     /// Removes a task from the indexes, and returns the addresses that it had.
     fn forget_task(&mut self, id: TaskId) -> Option<Addresses> {
+        self.waiting.remove(&id);
         let (service, addresses) = self.tasks.remove(&id)?;
         addresses.keys().for_each(|network| _ = self.live_tasks.remove(&(service, *network, id)));
         Some(addresses)
     }
 
     fn index_tasks(&mut self, tasks: &[PlannedTask<'_>]) {
-        for PlannedTask { task, is_finished, .. } in tasks {
+        for planned @ PlannedTask { task, is_finished, .. } in tasks {
             self.forget_task(task.id);
+            self.waiting.extend(planned.is_waiting().then_some(task.id));
             if !is_finished && !task.addresses.is_empty() {
                 self.tasks.insert(task.id, (task.service, task.addresses.clone()));
                 let networks =
@@ -509,13 +526,13 @@ impl Plan<'_> {
 
     /// Ends the shortages of networks that have a free address, and all of them once no task waits.
     fn update_shortages(&mut self, tasks: &[PlannedTask<'_>]) {
-        let is_waiting = |planned: &PlannedTask<'_>| planned.task.node.is_none() && planned.task.desired.is_live();
         for network in std::mem::take(&mut self.allocator.shortages).into_keys() {
             if !self.usage.pools.get(&network).is_some_and(AddressPool::has_free_address)
-                && tasks.iter().any(is_waiting)
+                && tasks.iter().any(PlannedTask::is_waiting)
             {
                 let reason = self.pending_reason(network);
                 self.allocator.shortages.insert(network, reason);
+                self.usage.constrained.insert(network);
             }
         }
     }

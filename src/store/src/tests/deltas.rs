@@ -104,12 +104,40 @@ fn push_after_gap_is_dropped_and_triggers_delta_request() {
         store.is_empty() && store.version_vector().is_empty(),
         "the second record must be dropped: it could never be replicated if the first one is lost"
     );
-    cluster.process_outputs(node(1));
+    cluster.expire_gaps();
     let requested = cluster
         .in_flight
         .iter()
         .any(|(_, to, m)| *to == node(3) && matches!(m, Message::DeltaRequest { scope: Scope::All, .. }));
     assert!(requested);
+}
+
+#[test]
+fn reordered_pushes_need_no_delta() {
+    let mut cluster = TestCluster::new(2);
+    for label in ["a", "b", "c"] {
+        cluster.write(node(1), label);
+    }
+    for index in (0..3).rev() {
+        cluster.deliver(index);
+    }
+    cluster.expire_gaps();
+    assert!(cluster.in_flight.iter().all(|(.., message)| matches!(message, Message::PushAck { .. })));
+    cluster.assert_converged();
+}
+
+/// Regression: the nodes of a large cluster relayed such a record to each other forever.
+#[test]
+fn late_push_of_emptied_log_is_relayed_at_most_once() {
+    let mut cluster = TestCluster::new(1);
+    let earlier = cluster.now();
+    let record = node_spec_record(1_000, 1, earlier);
+    let now = cluster.now();
+    let store = cluster.stores.get_mut(&node(1)).unwrap();
+    assert_eq!(store.handle_push(node(3), vec![record.clone()], now).len(), 1);
+    store.write(vec![(record.key.clone(), record.value.clone())], Term::ZERO, now);
+    assert!(!store.version_vector().contains_key(&record.position().0));
+    assert!(store.handle_push(node(3), vec![record], now).is_empty());
 }
 
 /// A record that is missing from one log may be superseded by a record on a later page, so the
