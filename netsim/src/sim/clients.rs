@@ -92,6 +92,10 @@ impl Clients {
 
     /// Retries or times out the requests that are waiting for a backend on this node.
     pub fn retry_waiting(&mut self, ctx: &mut Context, nodes: &mut Nodes, node: usize) {
+        // Closing a port ends its requests that have no backend, even if the port is opened again
+        // before their next attempt.
+        let is_open = |port| nodes[node].mesh.table.ports.contains_key(&(Protocol::Tcp, port));
+        self.open.retain(|_, request| request.node != node || request.backend.is_some() || is_open(request.port));
         for id in std::mem::take(&mut nodes[node].mesh.waiting) {
             let has_timed_out = |request: &ClientRequest| {
                 nodes[node].is_running(request.generation) && request.started_at + NO_BACKEND_TIMEOUT_US < ctx.now

@@ -221,6 +221,16 @@ fn invariants_hold_with_late_and_closed_ports_and_faults() {
     }
 }
 
+/// Regression: the majority accepted the minority's old reports about members that were not neighbors.
+#[test]
+fn healed_partition_marks_no_node_of_majority_down() {
+    let (mut cluster, ..) = BenchCluster::join(60, 1);
+    cluster.run(20_000_000);
+    for cut_ms in [6_000, 6_700, 8_000] {
+        assert_eq!(cluster.measure_false_positives_in_majority(cut_ms), 0, "after {cut_ms} ms");
+    }
+}
+
 #[test]
 fn overload_of_all_nodes_marks_none_down_and_detection_recovers() {
     for (nodes, cost_ms) in [(5, 400), (40, 50)] {

@@ -229,7 +229,7 @@ async fn engine_that_slows_down_gradually_stays_reachable() {
     harness.expect_up().await;
     for secs in [3, 9, 20] {
         *harness.engine.list_latency.lock().unwrap() = Duration::from_secs(secs);
-        assert!(matches!(harness.next().await, EngineEvent::Observed(_)), "a list takes {secs} s");
+        assert!(matches!(harness.next().await, EngineEvent::Changed(_)), "a list takes {secs} s");
     }
 }
 
@@ -242,7 +242,7 @@ async fn stalls_of_whole_machine_do_not_make_engine_unreachable() {
         tokio::time::advance(Duration::from_secs(3)).await;
     }
     harness.engine.mode.send_replace(Mode::Up);
-    assert!(matches!(harness.next().await, EngineEvent::Observed(_)));
+    assert!(matches!(harness.next().await, EngineEvent::Changed(_)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -322,20 +322,36 @@ impl BenchCluster {
         (detected, false_positives, Durations::new(recovery_times))
     }
 
-    /// Splits the cluster into two halves for `cut_secs`. Returns the seconds from the end of the
-    /// partition until every node sees all others alive.
-    pub fn measure_partition_recovery(&mut self, cut_secs: u64) -> f64 {
-        let half = self.size() / 2;
-        let pairs: Vec<(usize, usize)> = (0..half).flat_map(|a| (half..self.size()).map(move |b| (a, b))).collect();
+    /// Separates the first `count` nodes from the others for `us` microseconds.
+    fn partition(&mut self, count: usize, us: u64) {
+        let pairs: Vec<(usize, usize)> = (0..count).flat_map(|a| (count..self.size()).map(move |b| (a, b))).collect();
         for (a, b) in &pairs {
             self.world.cluster.net.cut(&mut self.world.ctx, *a, *b);
             self.world.cluster.net.cut(&mut self.world.ctx, *b, *a);
         }
-        self.run(cut_secs * SECOND);
+        self.run(us);
         for (a, b) in &pairs {
             self.world.cluster.net.reconnect(&mut self.world.ctx, &self.world.cluster.nodes, *a, *b);
             self.world.cluster.net.reconnect(&mut self.world.ctx, &self.world.cluster.nodes, *b, *a);
         }
+    }
+
+    /// Cuts off a sixth of the nodes for `cut_ms`. Returns how often one of the other nodes marked
+    /// another of them down, until 20 s after the partition.
+    pub fn measure_false_positives_in_majority(&mut self, cut_ms: u64) -> usize {
+        let majority = self.size() - self.size() / 6;
+        self.take_down_count();
+        self.partition(majority, cut_ms * MS);
+        self.run(20 * SECOND);
+        let is_in_majority = |id| self.world.cluster.nodes.index_of(id).is_some_and(|n| n < majority);
+        let downs = self.world.cluster.metrics.iter().flat_map(|metrics| &metrics.downs);
+        downs.filter(|(_, observer, subject)| *observer < majority && is_in_majority(*subject)).count()
+    }
+
+    /// Splits the cluster into two halves for `cut_secs`. Returns the seconds from the end of the
+    /// partition until every node sees all others alive.
+    pub fn measure_partition_recovery(&mut self, cut_secs: u64) -> f64 {
+        self.partition(self.size() / 2, cut_secs * SECOND);
         let start = self.world.ctx.now;
         let healed = self.run_until(120 * SECOND, 50 * MS, Self::membership_is_complete);
         self.run(20 * SECOND);
