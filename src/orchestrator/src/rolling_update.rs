@@ -249,8 +249,8 @@ impl ServiceReconciler<'_> {
         soft_state: &SoftState,
     ) {
         let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
-        if !tasks.surplus.is_empty() && self.is_serving(&current) {
-            for id in &tasks.surplus {
+        for id in &tasks.surplus {
+            if self.is_serving(&current) || self.is_superseded(&self.tasks[*id]) {
                 self.advance_desired_state(*id, DesiredState::Shutdown, "another task has its slot");
             }
         }
@@ -300,7 +300,7 @@ impl ServiceReconciler<'_> {
     /// Advances a slot that has no successor. Cancels an unplaced task of an old revision, and
     /// starts a prepared task once its predecessor has stopped.
     fn advance_slot_without_successor(&mut self, current: &Task, soft_state: &SoftState) {
-        if current.node.is_none() && current.revision != self.revision_for_empty_slot(current.slot) {
+        if self.is_superseded(current) {
             self.advance_desired_state(current.id, DesiredState::Shutdown, "superseded before it was placed");
             return;
         }
@@ -311,6 +311,11 @@ impl ServiceReconciler<'_> {
         {
             self.advance_desired_state(current.id, DesiredState::Running, "");
         }
+    }
+
+    /// Returns whether the task has no node yet, and a new task would get another revision.
+    fn is_superseded(&self, task: &Task) -> bool {
+        task.node.is_none() && task.revision != self.revision_for_empty_slot(task.slot)
     }
 
     fn mark_unplaced_slots(&mut self) {

@@ -159,6 +159,8 @@ fn only_one_of_two_writes_after_release_takes_effect() {
     let winner = propose(&mut cluster, 2, Some(2));
     cluster.in_flight.retain(|(_, to, _)| *to == node(1));
     cluster.deliver_all();
+    cluster.expire_gaps();
+    cluster.deliver_all();
     confirm(&mut cluster);
     cluster.run_anti_entropy();
     assert_all_have(&cluster, winner);
