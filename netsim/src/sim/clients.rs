@@ -92,10 +92,6 @@ impl Clients {
 
     /// Retries or times out the requests that are waiting for a backend on this node.
     pub fn retry_waiting(&mut self, ctx: &mut Context, nodes: &mut Nodes, node: usize) {
-        // Closing a port ends its requests that have no backend, even if the port is opened again
-        // before their next attempt.
-        let is_open = |port| nodes[node].mesh.table.ports.contains_key(&(Protocol::Tcp, port));
-        self.open.retain(|_, request| request.node != node || request.backend.is_some() || is_open(request.port));
         for id in std::mem::take(&mut nodes[node].mesh.waiting) {
             let has_timed_out = |request: &ClientRequest| {
                 nodes[node].is_running(request.generation) && request.started_at + NO_BACKEND_TIMEOUT_US < ctx.now
@@ -174,6 +170,11 @@ impl Clients {
         }
         let node = &mut nodes[target];
         let admitted = from == target || node.mesh.table.local_targets.contains_key(&(task, (Protocol::Tcp, port)));
+        if !admitted && !node.mesh.table.ports.contains_key(&(Protocol::Tcp, request.port)) {
+            // An operator has just added or removed the port, and only one of the two nodes has the
+            // change. This is no error of a replica: the port has no backend here.
+            return ctx.schedule_in(MS, SimEvent::ClientTry(id));
+        }
         let serving = node.engine.containers.iter_mut().find(|(_, c)| c.plan.task == task && c.is_running());
         let Some((name, container)) = serving.filter(|(_, c)| admitted && c.opens_at(port) <= now && !c.stopping)
         else {
