@@ -14,8 +14,8 @@
 //!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
 //!   long, the node marks all members as down together and rejoins.
 //! - **Verification.** A report that a member is down triggers a direct check first if the member
-//!   was seen recently or is not suspect, and always in a small cluster. The two sides of a healed
-//!   partition therefore do not mark live members as down.
+//!   was seen recently or had no time to refute a suspicion, and always in a small cluster. The two
+//!   sides of a healed partition therefore do not mark live members as down.
 //! - **Local health.** A node probes more slowly if its probes fail while it receives nothing, or
 //!   if it has to refute suspicions.
 
@@ -319,9 +319,11 @@ impl Membership {
         let (last_seen, recent_window) = (info.last_seen, self.timing().probe_period + self.timing().suspect_to_down);
         let seen_recently = last_seen
             .is_some_and(|at| self.timers.detector_time(self.now).since(at) + self.timing().probe_rtt < recent_window);
-        // A crash is reported as a suspicion first. A report without one may be an old report from
-        // the other side of a partition.
-        if !seen_recently && self.is_large_cluster() && info.liveness == Liveness::Suspect {
+        // A crashed member is suspect for a while first. Any other report may be an old one from the
+        // other side of a partition.
+        let could_refute =
+            info.liveness == Liveness::Suspect && self.now.since(info.since) >= self.timing().suspect_to_down / 2;
+        if could_refute && !seen_recently && self.is_large_cluster() {
             return true;
         }
         match self.start_check(node) {
