@@ -5,7 +5,7 @@
 use super::{Change, Records, TaskFilter};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::task::{Slot, Task, TaskStatus};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::ops::Index;
 
 /// The stored tasks of the loaded slots, overlaid with the changes made so far.
@@ -53,8 +53,8 @@ impl<'a> TaskOverlay<'a> {
 
     /// Adds a slot, which may be empty. Does nothing if the slot is already loaded.
     pub fn load(&mut self, slot: Slot) {
-        if !self.slots.contains_key(&slot) {
-            self.slots.insert(slot, Vec::new());
+        if let btree_map::Entry::Vacant(entry) = self.slots.entry(slot) {
+            entry.insert(Vec::new());
             self.load_tasks(TaskFilter::Slot(self.service, slot));
         }
     }
