@@ -84,6 +84,12 @@ impl TestCluster {
         }
     }
 
+    fn deliver_all_and_repair_gaps(&mut self) {
+        self.deliver_all();
+        self.expire_gaps();
+        self.deliver_all();
+    }
+
     fn write(&mut self, id: NodeId, label: &str) {
         let now = self.now();
         let spec = NodeSpec { labels: BTreeMap::from([(label.to_owned(), String::new())]), ..NodeSpec::new(node(200)) };
@@ -172,9 +178,7 @@ fn push_reaches_all_nodes_and_lost_push_is_requested() {
     cluster.in_flight.clear();
     cluster.write(node(1), "c");
     // The receivers detect the gap and request the lost write. No version vector skips it.
-    cluster.deliver_all();
-    cluster.expire_gaps();
-    cluster.deliver_all();
+    cluster.deliver_all_and_repair_gaps();
     cluster.assert_converged();
 }
 

@@ -259,7 +259,8 @@ impl Node {
 
     /// Describes the node's links, routes and rules.
     pub fn kernel_state(&self) -> String {
-        sh(&self.namespace, "ip -brief link | cut -d' ' -f1; ip route; nft list ruleset")
+        // The kernel sets this flag of a route some time after the link has changed.
+        sh(&self.namespace, "ip -brief link | cut -d' ' -f1; ip route; nft list ruleset").replace("linkdown ", "")
     }
 }
 

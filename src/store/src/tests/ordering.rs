@@ -158,10 +158,9 @@ fn only_one_of_two_writes_after_release_takes_effect() {
     cluster.in_flight.clear();
     let winner = propose(&mut cluster, 2, Some(2));
     cluster.in_flight.retain(|(_, to, _)| *to == node(1));
-    cluster.deliver_all();
-    cluster.expire_gaps();
-    cluster.deliver_all();
+    cluster.deliver_all_and_repair_gaps();
     confirm(&mut cluster);
+    cluster.deliver_all_and_repair_gaps();
     cluster.run_anti_entropy();
     assert_all_have(&cluster, winner);
     assert_eq!(cluster.lost_writes, [loser]);
