@@ -446,12 +446,7 @@ impl Store {
 
     /// Iterates over the tasks that are assigned to a node, in id order.
     pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
-        self.records.tasks_on(Some(node))
-    }
-
-    /// Iterates over the tasks that have no node, in id order.
-    pub fn unplaced_tasks(&self) -> impl Iterator<Item = &Task> {
-        self.records.tasks_on(None)
+        self.records.tasks_on(node)
     }
 
     /// Iterates over the ids of the tasks that have a tombstone.

@@ -70,7 +70,7 @@ pub(super) struct RecordIndex {
     /// The number of tombstones for each second in which one was written.
     tombstone_ages: BTreeMap<u64, usize>,
     tasks_by_slot: BTreeMap<(ServiceId, Slot, TaskId), Arc<Record>>,
-    tasks_by_node: BTreeMap<(Option<NodeId>, TaskId), Arc<Record>>,
+    tasks_by_node: BTreeMap<(NodeId, TaskId), Arc<Record>>,
     ports: BTreeMap<(Protocol, u16, ServiceId), PublishMode>,
 }
 
@@ -151,8 +151,8 @@ impl RecordIndex {
         self.tasks_by_slot.range(keys).filter_map(|(_, record)| task_of(record))
     }
 
-    /// Iterates over the tasks of a node, or over the tasks without a node, in id order.
-    pub fn tasks_on(&self, node: Option<NodeId>) -> impl Iterator<Item = &Task> {
+    /// Iterates over the tasks of a node in id order.
+    pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
         self.tasks_by_node.range((node, FIRST_TASK)..=(node, LAST_TASK)).filter_map(|(_, record)| task_of(record))
     }
 
@@ -193,7 +193,7 @@ impl RecordIndex {
         }
         if let Some(task) = task_of(&record) {
             self.tasks_by_slot.insert((task.service, task.slot, task.id), record.clone());
-            self.tasks_by_node.insert((task.node, task.id), record.clone());
+            self.tasks_by_node.extend(task.node.map(|node| ((node, task.id), record.clone())));
         }
         let has_value = record.value.is_some();
         if !has_value {
@@ -233,7 +233,9 @@ impl RecordIndex {
         }
         if let Some(&Task { id, service, slot, node, .. }) = task_of(&old) {
             self.tasks_by_slot.remove(&(service, slot, id));
-            self.tasks_by_node.remove(&(node, id));
+            if let Some(node) = node {
+                self.tasks_by_node.remove(&(node, id));
+            }
         }
         if let Some(service) = service_of(&old) {
             service.ports.iter().for_each(|port| _ = self.ports.remove(&(port.protocol, port.published, service.id)));

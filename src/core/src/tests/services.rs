@@ -102,6 +102,14 @@ fn revision_keeps_its_number_when_older_ones_are_deleted() {
     let number_matches_image =
         |r: &view::RevisionView| r.revision.spec_json.contains(&format!("nginx:{}\"", r.revision.id.number()));
     assert!(revisions.iter().skip(1).all(number_matches_image), "{revisions:?}");
+
+    // Once the leader has replaced those tasks, it deletes the first revision too.
+    node.advance(Duration::from_secs(120));
+    let (store, revisions) = (&node.core.cluster.store, node.core.query().revisions(service));
+    assert!(store.tasks_of(service).next().is_some());
+    assert!(store.tasks_of(service).all(|task| store.revision(service, task.revision).is_some()));
+    assert_eq!(revisions.len(), limits::MAX_REVISIONS);
+    assert!(revisions.iter().all(number_matches_image), "{revisions:?}");
 }
 
 /// Regression: the failed revision is still `current`, so returning to it started no rollout and
