@@ -233,7 +233,7 @@ fn healed_partition_marks_no_node_of_majority_down() {
 
 #[test]
 fn overload_of_all_nodes_marks_none_down_and_detection_recovers() {
-    for (nodes, cost_ms) in [(5, 400), (40, 50)] {
+    for (nodes, cost_ms) in [(5, 400), (25, 100), (25, 400), (40, 100), (40, 400)] {
         let (mut cluster, ..) = BenchCluster::join(nodes, 1);
         cluster.run(20_000_000);
         assert_eq!(cluster.measure_overload(cost_ms, 40), 0, "{nodes} nodes, {cost_ms} ms per event");

@@ -30,7 +30,8 @@ impl Shutdown {
     /// Starts a graceful shutdown. The containers keep running.
     pub fn stop(&mut self, members: &mut Members, lease: &mut Lease, now: MonoTime) {
         lease.release(now);
-        members.detector.leave(false, now);
+        // A leader that missed the message would replace this node's tasks.
+        members.detector.leave(false, &lease.voter_set().voters, now);
         self.deadline.get_or_insert(now + STOP_LINGER);
     }
 

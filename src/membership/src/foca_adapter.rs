@@ -1,10 +1,12 @@
 //! Adapter around one foca instance.
 //!
-//! Every call returns its effects, so nothing is buffered between calls. foca does not expose its
-//! timer token or the local incarnation. The adapter reads both values from the timers and packets
-//! that foca produces.
+//! foca holds the SWIM state of all members, selects the updates to gossip, refutes suspicions,
+//! answers announcements and relays indirect probes. It cannot restrict the members that it probes,
+//! so its timers are dropped, and `neighbors` starts the probes.
+//!
+//! Every call returns its effects, so nothing is buffered between calls. foca does not expose the
+//! local incarnation, so the adapter reads it from the packets that foca produces.
 
-use super::Config;
 use super::identity::{Identity, Member, PacketCodec, Timer, peek_incarnation};
 use foca::{Foca, NoCustomBroadcast, Notification};
 use peer_model::ids::NodeId;
@@ -27,8 +29,6 @@ const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(MAX_GOSSIP_PACKET_BYTES).un
 pub(super) struct FocaEffects {
     /// The packets to send, with their recipients.
     pub sends: Vec<(Identity, Vec<u8>)>,
-    /// The timers to set, with their delays.
-    pub timers: Vec<(Duration, Timer)>,
     /// The members for which foca reported a change.
     pub changed: Vec<NodeId>,
     /// True if no live member is left, which suggests that this node is partitioned.
@@ -56,41 +56,33 @@ impl foca::Runtime<Identity> for FocaEffects {
         self.sends.push((to, data.to_vec()));
     }
 
-    fn submit_after(&mut self, event: Timer, after: Duration) {
-        self.timers.push((after, event));
-    }
+    fn submit_after(&mut self, _: Timer, _: Duration) {}
 }
 
 type Inner = Foca<Identity, PacketCodec, ChaCha8Rng, NoCustomBroadcast>;
 
 pub(super) struct FocaAdapter {
     foca: Inner,
-    config: Config,
     /// The cluster size that foca is currently configured for, rounded up to a power of two.
     size: u32,
     /// This node's incarnation, from the last packet that foca built.
     incarnation: u16,
-    /// The token that foca currently requires on its timers.
-    token: foca::TimerToken,
-    /// A cache of each member's position in foca's list, which avoids a linear search. foca
-    /// shuffles the list once per probe cycle, so a cached position is always verified.
+    /// A cache of each member's position in foca's list, which avoids a linear search. foca moves
+    /// members when it adds or removes one, so a cached position is always verified.
     positions: BTreeMap<NodeId, u32>,
 }
 
 impl FocaAdapter {
     /// Creates a foca instance with no other members.
-    pub fn new(me: Identity, config: Config, seed: u64) -> Self {
+    pub fn new(me: Identity, seed: u64) -> Self {
         let size = round_up_size(1);
-        let foca = Foca::new(me, foca_config(config, size), ChaCha8Rng::seed_from_u64(seed), PacketCodec);
-        Self { foca, config, size, incarnation: 0, token: 0, positions: BTreeMap::new() }
+        let foca = Foca::new(me, foca_config(size), ChaCha8Rng::seed_from_u64(seed), PacketCodec);
+        Self { foca, size, incarnation: 0, positions: BTreeMap::new() }
     }
 
     fn call(&mut self, operation: impl FnOnce(&mut Inner, &mut FocaEffects) -> Result<(), foca::Error>) -> FocaEffects {
         let mut effects = FocaEffects::default();
         effects.failed = operation(&mut self.foca, &mut effects).is_err();
-        if let Some(token) = effects.timers.iter().rev().find_map(|(_, timer)| token_of(timer)) {
-            self.token = token;
-        }
         if let Some(incarnation) = effects.sends.last().and_then(|(_, packet)| peek_incarnation(packet)) {
             self.incarnation = incarnation;
         }
@@ -100,11 +92,6 @@ impl FocaAdapter {
     /// Passes a received packet to foca.
     pub fn handle_packet(&mut self, bytes: &[u8]) -> FocaEffects {
         self.call(|foca, effects| foca.handle_data(bytes, effects))
-    }
-
-    /// Passes an expired timer to foca.
-    pub fn handle_timer(&mut self, event: Timer) -> FocaEffects {
-        self.call(|foca, effects| foca.handle_timer(event, effects))
     }
 
     /// Applies member updates. If `broadcast` is true, foca also gossips them.
@@ -130,7 +117,7 @@ impl FocaAdapter {
     /// Removes a down member from foca's list.
     pub fn forget_down(&mut self, node: NodeId) -> FocaEffects {
         match self.find(node).map(|member| member.id().clone()) {
-            Some(identity) => self.handle_timer(Timer::RemoveDown(identity)),
+            Some(identity) => self.call(|foca, effects| foca.handle_timer(Timer::RemoveDown(identity), effects)),
             None => FocaEffects::default(),
         }
     }
@@ -178,7 +165,7 @@ impl FocaAdapter {
         verified.or_else(|| self.foca.iter_membership_state().position(matches_node))
     }
 
-    /// Rebuilds the position cache, which becomes stale when foca shuffles its list.
+    /// Rebuilds the position cache, which becomes stale when foca moves members.
     pub fn rebuild_positions(&mut self) {
         let positions =
             (0..).zip(self.foca.iter_membership_state()).map(|(position, member)| (member.id().node, position));
@@ -190,49 +177,13 @@ impl FocaAdapter {
         self.incarnation
     }
 
-    /// Returns the timer that foca itself would set to mark `suspect` as down.
-    pub fn down_timer_for(&self, suspect: &Member) -> Timer {
-        Timer::ChangeSuspectToDown {
-            member_id: suspect.id().clone(),
-            incarnation: suspect.incarnation(),
-            token: self.token,
-        }
-    }
-
-    /// Returns true if `timer` belongs to a suspicion that has been refuted or has otherwise ended.
-    ///
-    /// Such a timer must not reach foca. Version 2.0.0 would leave its state unchanged but still
-    /// send the member a down notification, causing a needless rejoin after every false suspicion.
-    pub fn is_stale_timer(&self, timer: &Timer) -> bool {
-        let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
-        !self.members().any(|member| {
-            member.id() == member_id && member.incarnation() == *incarnation && member.state() == foca::State::Suspect
-        })
-    }
-
     /// Adapts foca's configuration to the cluster size. The size is rounded up to a power of two,
     /// so that small changes have no effect.
     pub fn resize_config(&mut self) {
         let size = round_up_size(self.foca.num_members() + 1);
-        if size != self.size && self.foca.set_config(foca_config(self.config, size)).is_ok() {
+        if size != self.size && self.foca.set_config(foca_config(size)).is_ok() {
             self.size = size;
         }
-    }
-}
-
-pub(super) fn is_down_timer(timer: &Timer) -> bool {
-    matches!(timer, Timer::ChangeSuspectToDown { .. })
-}
-
-fn token_of(timer: &Timer) -> Option<foca::TimerToken> {
-    match timer {
-        Timer::ProbeRandomMember(token)
-        | Timer::SendIndirectProbe { token, .. }
-        | Timer::ChangeSuspectToDown { token, .. }
-        | Timer::PeriodicAnnounce(token)
-        | Timer::PeriodicAnnounceDown(token)
-        | Timer::PeriodicGossip(token) => Some(*token),
-        Timer::RemoveDown(_) => None,
     }
 }
 
@@ -240,17 +191,12 @@ fn round_up_size(size: usize) -> u32 {
     u32::try_from(size).ok().and_then(u32::checked_next_power_of_two).unwrap_or(u32::MAX)
 }
 
-fn foca_config(config: Config, size: u32) -> foca::Config {
-    let rtt = config.probe_rtt.max(Duration::from_millis(1));
+fn foca_config(size: u32) -> foca::Config {
+    let defaults = foca::Config::new_lan(NonZeroU32::new(size).unwrap_or(NonZeroU32::MIN));
     foca::Config {
-        // The indirect probe must precede the next probe, or foca reports an error.
-        probe_period: config.probe_period.max(rtt + rtt / 2),
-        probe_rtt: rtt,
+        // This is also the number of recipients of one round of gossip.
         num_indirect_probes: INDIRECT_PROBES,
-        max_transmissions: foca::Config::new_lan(NonZeroU32::new(size).unwrap_or(NonZeroU32::MIN))
-            .max_transmissions
-            .max(MIN_TRANSMISSIONS),
-        suspect_to_down_after: config.suspect_to_down,
+        max_transmissions: defaults.max_transmissions.max(MIN_TRANSMISSIONS),
         // Keep down members. A forgotten member gets no announcements, and old gossip could mark
         // that member as alive again.
         remove_down_after: None,
@@ -261,5 +207,6 @@ fn foca_config(config: Config, size: u32) -> foca::Config {
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: None,
+        ..defaults
     }
 }

@@ -65,6 +65,8 @@ pub struct Sim {
     pub reports: Vec<LivenessReport>,
     /// The probability that a packet is lost.
     pub loss: f64,
+    /// An additional delay of every packet.
+    pub extra_latency: Duration,
     /// Each node's side of a partition. Nodes on different sides cannot communicate.
     pub side: Vec<u8>,
     /// Pairs of sender and recipient whose messages are lost.
@@ -116,6 +118,7 @@ impl Sim {
             nodes: Vec::new(),
             reports: Vec::new(),
             loss: 0.0,
+            extra_latency: Duration::ZERO,
             side: Vec::new(),
             cut: Vec::new(),
             moved: BTreeMap::new(),
@@ -342,7 +345,7 @@ impl Sim {
         let bytes = codec::encode(message);
         self.packets += 1;
         self.bytes += bytes.len() as u64;
-        let mut delay = Duration::from_micros(self.rng.random_range(200..1_500));
+        let mut delay = self.extra_latency + Duration::from_micros(self.rng.random_range(200..1_500));
         if datagram {
             assert!(bytes.len() <= 1_160, "does not fit a datagram");
             if self.loss > 0.0 && self.rng.random_bool(self.loss) {

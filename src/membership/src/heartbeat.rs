@@ -9,6 +9,7 @@
 
 use super::Membership;
 use super::table::MemberInfo;
+use super::timers::TimerEvent;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
@@ -51,7 +52,7 @@ impl Membership {
         let clock = self.timers.detector_time(self.now);
         let waiting_since = peers.nodes.iter().map(|node| (*node, clock)).collect();
         self.heartbeats = HeartbeatMonitor { peers, waiting_since };
-        self.restore_probe_rate();
+        self.schedule_probe();
     }
 
     /// Restarts the wait for a member that has just become alive.
@@ -93,14 +94,7 @@ impl Membership {
         let late: Vec<NodeId> = self.heartbeats.waiting_since.iter().filter_map(is_late).collect();
         for node in &late {
             self.heartbeats.waiting_since.insert(*node, clock);
-            // A member that failed its last check but is alive according to gossip is unreachable
-            // only from this node. Leave the decision to SWIM probes, which also use indirect
-            // paths.
-            if self.table.get(*node).is_some_and(|info| info.unresponsive) {
-                self.start_check(*node);
-            } else {
-                self.check_and_suspect(*node);
-            }
+            self.check_and_suspect(*node);
         }
         if !late.is_empty() && self.heartbeats.peers.covers_all_members {
             self.check_silent_members(clock);
@@ -125,20 +119,16 @@ impl Membership {
         self.heartbeats.peers.covers_all_members && self.suspicions.is_idle() && self.load.slowdown() == 1
     }
 
-    /// Returns the factor by which heartbeats allow the probe period to grow.
-    pub(super) fn probe_slowdown(&self) -> u32 {
-        match self.can_probe_slowly() {
-            false => 1,
+    /// Ensures that the next probe starts within the current probe period, which depends on
+    /// heartbeats, the local health and the load.
+    pub(super) fn schedule_probe(&mut self) {
+        let multiplier = match self.can_probe_slowly() {
+            false => self.suspicions.local_health_multiplier().max(self.load.probe_slowdown()),
             true if self.heartbeats.peers.nodes.len() >= self.swim.active_count() => HUB_PROBE_MULTIPLIER,
             true => IDLE_PROBE_MULTIPLIER,
-        }
-    }
-
-    /// Ensures that the next probe starts within the normal probe period, unless probing may remain
-    /// slow.
-    pub(super) fn restore_probe_rate(&mut self) {
-        if !self.can_probe_slowly() {
-            self.timers.schedule_probe_within(self.config.probe_period * self.local_health_multiplier(), self.now);
+        };
+        if self.table.live_count() > 0 {
+            self.timers.schedule_within(TimerEvent::Probe, self.config.probe_period * multiplier, self.now);
         }
     }
 }

@@ -37,8 +37,8 @@
 //!   comes from the member itself. A member is **seen** when a direct message arrives.
 //! - **Neighbor**: a member that this node probes and gossips with. In a **small cluster**, all live
 //!   members are neighbors. In a **large cluster**, at most six are.
-//! - **Probe**: SWIM's periodic ping of one member. An **indirect probe** repeats an unanswered
-//!   ping through other members.
+//! - **Probe**: SWIM's periodic ping of one neighbor. An unanswered probe leads to a check and to
+//!   an **indirect probe**, which repeats the ping through other members.
 //! - **Direct check**, or **check**: a request to one specific member, outside the probe schedule.
 //!   The check fails if no direct message arrives within twice [`Config::probe_rtt`]. The member is
 //!   then **unresponsive** until its next direct message.
@@ -106,11 +106,10 @@ const GOSSIP_PERIOD: Duration = Duration::from_millis(200);
 /// `suspect_to_down`.
 #[derive(Debug, Clone, Copy)]
 pub struct Config {
-    /// How often each node probes one other member. Must be more than twice `probe_rtt`, so that
-    /// indirect probes have time to succeed.
+    /// How often each node probes one neighbor.
     pub probe_period: Duration,
-    /// A high percentile of the round-trip time. A slower probe is retried through three other
-    /// members.
+    /// A high percentile of the round-trip time. A member that takes longer to answer a probe is
+    /// checked.
     pub probe_rtt: Duration,
     /// The minimum suspicion timeout, which applies once other members have confirmed a suspicion.
     ///
@@ -238,7 +237,7 @@ impl Membership {
     pub fn new(me: NodeId, addr: SocketAddr, generation: u64, config: Config, seed: u64, now: MonoTime) -> Self {
         let me = Identity::new(me, addr, generation.min(identity::MAX_GENERATION));
         Self {
-            swim: FocaAdapter::new(me.clone(), config, seed),
+            swim: FocaAdapter::new(me.clone(), seed),
             me,
             config,
             seed,
@@ -412,10 +411,7 @@ impl Membership {
         }
         self.on_direct_message(from);
         if let foca::Message::ForwardedAck { origin, .. } = &header.message {
-            self.neighbors.record_answer(origin.node);
-        }
-        if let foca::Message::Ack(number) = header.message {
-            self.load.record_ack(from, number, self.now);
+            self.suspicions.record_indirect_answer(origin.node);
         }
         if header.dst.generation > self.me.generation {
             // The local disk lost a generation, or the sender's table is corrupt. Jump above that
@@ -440,13 +436,6 @@ impl Membership {
             return self.reject();
         };
         self.apply_effects(effects, SyncScope::Members(scope), Some(from));
-        if matches!(header.message, foca::Message::Ack(_))
-            && let Some(timer) = self.timers.take_indirect_probe(from)
-        {
-            // The ack makes the indirect probe unnecessary. Fire the indirect probe timer now to
-            // avoid a wakeup.
-            self.handle_foca_timer(timer);
-        }
         if !all_accepted && self.table.liveness(from).is_some_and(|liveness| liveness < Liveness::Away) {
             let accepted: Vec<FocaMember> = accepted.into_iter().filter(|member| self.admit(member)).collect();
             let affected = accepted.iter().map(|member| member.id().node).collect();
@@ -524,11 +513,15 @@ impl Membership {
 
     /// Sends a leave message to all live members. Afterwards this node sends nothing and ignores
     /// messages.
-    pub fn leave(&mut self, permanent: bool, now: MonoTime) {
+    ///
+    /// The members in `first` come first, because the agent of a large cluster may exit before it
+    /// has connected to all members.
+    pub fn leave(&mut self, permanent: bool, first: &BTreeSet<NodeId>, now: MonoTime) {
         if !self.begin_input(now) {
             return;
         }
-        let live: Vec<Identity> = self.swim.active().map(|member| member.id().clone()).collect();
+        let mut live: Vec<Identity> = self.swim.active().map(|member| member.id().clone()).collect();
+        live.sort_by_key(|member| !first.contains(&member.node));
         for Identity { node, addr, .. } in live {
             let message = Message::Leaving { permanent };
             self.outputs.push_back(Output::Send { to: node, addr, message, datagram: false });
@@ -560,8 +553,8 @@ impl Membership {
         }
         while let Some(event) = self.timers.pop_due(now) {
             match event {
-                TimerEvent::Foca(timer) => self.handle_foca_timer(timer),
-                TimerEvent::NeighborProbeTimeout => self.probe_neighbor_indirectly(),
+                TimerEvent::Probe => self.probe_next_neighbor(),
+                TimerEvent::ProbeTimeout(node) => self.check_and_suspect(node),
                 TimerEvent::CheckTimeout(node) => self.finish_check(node),
                 TimerEvent::SuspicionTimeout(node) => self.handle_suspicion_timeout(node),
                 TimerEvent::RenotifySuspect(node) => self.renotify_suspect(node),
@@ -569,10 +562,6 @@ impl Membership {
             }
         }
         self.check_late_heartbeats();
-        if self.load.slowdown() > 1 {
-            // Probes measure the load, and the slowdown ends only between two of them.
-            self.restore_probe_rate();
-        }
         while let Some(node) = self.table.overdue(now) {
             let change = self.table.set_down(node, now);
             self.report_change(change, None);
@@ -582,31 +571,6 @@ impl Membership {
             self.apply_effects(effects, SyncScope::NoMembers, None);
         }
         self.run_scheduled_work();
-    }
-
-    fn handle_foca_timer(&mut self, timer: identity::Timer) {
-        let starts_probe = matches!(timer, identity::Timer::ProbeRandomMember(_));
-        if starts_probe && self.is_large_cluster() {
-            return self.probe_next_neighbor(timer);
-        }
-        let probed =
-            if let identity::Timer::SendIndirectProbe { probed_id, .. } = &timer { Some(probed_id.node) } else { None };
-        let effects = self.swim.handle_timer(timer);
-        // If foca sends indirect probes, the member did not answer the direct probe.
-        let silent = probed.filter(|_| !effects.sends.is_empty());
-        if starts_probe {
-            self.update_local_health(effects.timers.iter().any(|(_, timer)| foca_adapter::is_down_timer(timer)));
-            self.load.relax(self.now);
-            for (to, packet) in &effects.sends {
-                if let Ok(foca::Message::Ping(number)) = identity::peek(packet).map(|view| view.header.message) {
-                    self.load.record_probe(to.node, number, self.now);
-                }
-            }
-        }
-        self.apply_effects(effects, SyncScope::NoMembers, None);
-        if let Some(node) = silent {
-            self.start_check(node);
-        }
     }
 
     /// Removes and returns the next output. Drain the outputs after every input.
@@ -636,7 +600,7 @@ impl Membership {
             // Other members may have marked this node as down. Start a push-pull to find out.
             self.schedule.push_pull_now(now);
         }
-        self.load.record_late_timer(delay, now);
+        self.load.record_late_timer(delay);
         true
     }
 
@@ -700,24 +664,6 @@ impl Membership {
             }
         }
         let mut changed = effects.changed;
-        let mut suspects = Vec::new();
-        for (after, timer) in effects.timers {
-            match &timer {
-                identity::Timer::ChangeSuspectToDown { member_id, .. } => {
-                    changed.push(member_id.node);
-                    suspects.push((member_id.node, timer));
-                    continue;
-                }
-                identity::Timer::SendIndirectProbe { .. } => {
-                    self.timers.schedule(TimerEvent::Foca(timer), after * self.local_health_multiplier(), self.now);
-                }
-                identity::Timer::ProbeRandomMember(_) => {
-                    let wait = after * self.local_health_multiplier() * self.probe_slowdown();
-                    self.timers.schedule(TimerEvent::Foca(timer), wait, self.now);
-                }
-                _ => self.timers.schedule(TimerEvent::Foca(timer), after, self.now),
-            }
-        }
         match scope {
             SyncScope::All => self.sync_table(None, sender),
             SyncScope::NoMembers if changed.is_empty() => {}
@@ -728,9 +674,6 @@ impl Membership {
                     self.sync_table(Some(changed), sender);
                 }
             }
-        }
-        for (node, timeout) in suspects {
-            self.open_suspicion(node, timeout);
         }
         if self.swim.has_pending_updates() && self.swim.active_count() > 0 {
             self.gossip_within(GOSSIP_PERIOD * self.load.slowdown());

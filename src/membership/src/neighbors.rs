@@ -3,39 +3,43 @@
 //! Every message needs a QUIC connection. If probes and gossip went to random members, each node
 //! would need a connection to every member, or a TLS handshake for every probe.
 //!
-//! In a small cluster, all live members are neighbors, and foca selects the recipients. In a large
-//! cluster, the alive members are placed on [`RINGS`] hash rings, as in Rapid (Suresh et al., 2018).
-//! A node's neighbors are its predecessor and its successor on each ring. This has three results:
+//! In a small cluster, all live members are neighbors. In a large cluster, the alive members are
+//! placed on [`RINGS`] hash rings, as in Rapid (Suresh et al., 2018). A node's neighbors are its
+//! predecessor and its successor on each ring. This has three results:
 //!
 //! - Nodes with the same member table select each other, so both directions share a connection.
 //! - Each ring connects all members, so a message that every node relays reaches every node.
 //! - Each member is probed as often as with random probes. When a neighbor is suspect, the next
 //!   member on its ring replaces it, so the failure of many members is detected too.
 //!
-//! foca cannot restrict its choice of members. In a large cluster, this module therefore starts the
-//! probes in foca's place, and redirects foca's gossip. foca still holds all members, relays
-//! indirect probes, refutes suspicions and selects the updates to gossip.
+//! foca cannot restrict its choice of members, so this module starts the probes and redirects foca's
+//! gossip.
 
-use super::identity::{self, Header, Identity, Timer};
+use super::identity::{self, Header, Identity};
 use super::push_pull::mix_wide;
 use super::timers::TimerEvent;
 use super::{Membership, foca_adapter};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_DIRECT_PUSH_NODES;
 use peer_model::node::Liveness;
+use peer_model::time::MonoTime;
 use peer_model::wire::message::Message;
-use rand::seq::IteratorRandom;
+use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 /// The number of hash rings. A node has up to two neighbors on each.
 const RINGS: u64 = 3;
 /// The maximum number of members other than neighbors that a node pings at once.
 const MAX_EXTRA_PINGS: usize = 8;
 
-/// The gossip packets of a direct probe. These packets are most of an idle cluster's traffic, so
-/// they omit foca's header. The connection already identifies both nodes.
-const PING: &[u8] = &[0];
-const ACK: &[u8] = &[1];
+/// The first byte of a direct probe and of its answer. These packets are most of an idle cluster's
+/// traffic, so they omit foca's header. The connection already identifies both nodes. A probe
+/// continues with a two-byte timestamp, which the answer repeats.
+const PING: u8 = 0;
+const ACK: u8 = 1;
+/// The resolution of a probe's timestamp. It wraps around after about 11 minutes.
+const TIMESTAMP_UNIT: Duration = Duration::from_millis(10);
 
 /// Returns the neighbors of `me` in a cluster whose other live members are `members`.
 pub fn select_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
@@ -52,22 +56,13 @@ fn ring_neighbors(me: NodeId, members: &[NodeId]) -> BTreeSet<NodeId> {
     (0..RINGS).flat_map(on_ring).flatten().map(|(_, node)| node).collect()
 }
 
-/// The neighbors in a large cluster, and the probe of one of them.
+/// The order in which the neighbors receive probes and gossip.
 #[derive(Debug, Default)]
 pub(super) struct Neighbors {
     /// The neighbors in the order of their next probes. They are selected again before each probe.
     queue: VecDeque<NodeId>,
     /// The number of gossip packets so far. It selects the next recipient.
     gossip_count: usize,
-    /// The member that has not yet answered the current probe, as it was when the probe started.
-    unanswered: Option<identity::Member>,
-}
-
-impl Neighbors {
-    /// Ends the current probe successfully if `node` is its target.
-    pub fn record_answer(&mut self, node: NodeId) {
-        self.unanswered.take_if(|member| member.id().node == node);
-    }
 }
 
 impl Membership {
@@ -91,7 +86,7 @@ impl Membership {
         self.is_live(node) && (!self.is_large_cluster() || self.neighbors.queue.contains(&node))
     }
 
-    fn is_live(&self, node: NodeId) -> bool {
+    pub(super) fn is_live(&self, node: NodeId) -> bool {
         self.table.liveness(node).is_some_and(|liveness| liveness < Liveness::Away)
     }
 
@@ -99,61 +94,68 @@ impl Membership {
         self.table.iter().filter(|(_, info)| info.liveness < Liveness::Away).map(|(node, _)| node).collect()
     }
 
-    /// Selects the neighbors at once if this node has none in a large cluster.
+    /// Starts the probes after a change of the members. Selects the neighbors at once if this node
+    /// has none left.
     pub(super) fn ensure_neighbors(&mut self) {
-        if !self.is_large_cluster() {
-            self.neighbors = Neighbors::default();
-        } else if !self.neighbors.queue.iter().any(|node| self.is_live(*node)) {
+        if !self.neighbors.queue.iter().any(|node| self.is_live(*node)) {
             self.refresh_neighbors();
         }
+        self.schedule_probe();
     }
 
     /// Selects the neighbors again. A new neighbor is pinged now and probed last, so that the TLS
     /// handshake does not count against a probe's timeout.
     fn refresh_neighbors(&mut self) {
-        // A suspect needs no more probes, and would probably not relay gossip.
-        let alive = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Alive).map(|(node, _)| node);
-        let mut selected = ring_neighbors(self.me.node, &alive.collect::<Vec<_>>());
+        let mut selected = if self.is_large_cluster() {
+            // A suspect needs no more probes, and would probably not relay gossip.
+            let alive = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Alive).map(|(node, _)| node);
+            ring_neighbors(self.me.node, &alive.collect::<Vec<_>>())
+        } else {
+            self.live_members().into_iter().collect()
+        };
         self.neighbors.queue.retain(|node| selected.remove(node));
-        for node in selected {
+        let mut added = Vec::from_iter(selected);
+        // Nodes that start together must not all probe the same member at the same time.
+        added.shuffle(&mut self.rng);
+        for node in added {
             self.neighbors.queue.push_back(node);
-            self.send_packet(node, PING.to_vec());
+            self.send_packet(node, vec![PING]);
         }
     }
 
-    /// Ends the current probe and starts the next one. Replaces foca's handling of `probe_timer`.
-    pub(super) fn probe_next_neighbor(&mut self, probe_timer: Timer) {
-        // A member that has restarted or refuted a suspicion since the probe started is running.
-        let failed = self.neighbors.unanswered.take().filter(|probed| {
-            let current = self.swim.find(probed.id().node);
-            current.is_some_and(|member| (member.id(), member.incarnation()) == (probed.id(), probed.incarnation()))
-        });
-        if self.is_isolated() {
+    /// Probes the next neighbor. Earlier probes may still be unanswered.
+    pub(super) fn probe_next_neighbor(&mut self) {
+        if self.is_large_cluster() && self.is_isolated() {
             // All neighbors may be on the other side of a partition. Without a message from another
             // member, this node would mark all members as down.
             for node in self.live_members().into_iter().sample(&mut self.rng, MAX_EXTRA_PINGS) {
-                self.send_packet(node, PING.to_vec());
+                self.send_packet(node, vec![PING]);
             }
         }
-        self.update_local_health(failed.is_some());
-        if let Some(member) = failed {
-            self.mark_suspect(member.id().node);
-        }
+        self.handle_extended_timeouts();
         self.refresh_neighbors();
-        self.load.relax(self.now);
-        let multiplier = self.local_health_multiplier();
-        self.timers.schedule(TimerEvent::Foca(probe_timer), self.config.probe_period * multiplier, self.now);
+        self.schedule_probe();
+        self.load.record_probe();
         let Some(node) = self.neighbors.queue.pop_front() else { return };
         self.neighbors.queue.push_back(node);
-        self.neighbors.unanswered = self.swim.find(node).cloned();
-        self.send_packet(node, PING.to_vec());
-        self.load.record_probe(node, 0, self.now);
-        self.timers.schedule(TimerEvent::NeighborProbeTimeout, self.config.probe_rtt * multiplier, self.now);
+        self.send_probe(node);
+        let timeout = self.config.probe_rtt * self.local_health_multiplier();
+        self.timers.schedule_within(TimerEvent::ProbeTimeout(node), timeout, self.now);
     }
 
-    /// Repeats an unanswered probe through other neighbors, and checks the member directly.
-    pub(super) fn probe_neighbor_indirectly(&mut self) {
-        let Some(target) = self.neighbors.unanswered.as_ref().map(|member| member.id().clone()) else { return };
+    /// Sends a ping whose answer yields a round-trip time.
+    pub(super) fn send_probe(&mut self, node: NodeId) {
+        let [high, low] = self.timestamp().to_be_bytes();
+        self.send_packet(node, vec![PING, high, low]);
+    }
+
+    /// Returns the detector time, so that a pause of this node does not count as a slow answer.
+    fn timestamp(&self) -> u16 {
+        (self.timers.detector_time(self.now).since(MonoTime(0)).as_micros() / TIMESTAMP_UNIT.as_micros()) as u16
+    }
+
+    /// Probes `target` through other neighbors.
+    pub(super) fn probe_indirectly(&mut self, target: &Identity) {
         let others = self.neighbors().into_iter().filter(|node| *node != target.node);
         for node in others.sample(&mut self.rng, foca_adapter::INDIRECT_PROBES.get()) {
             let Some(dst) = self.identity_of(node) else { continue };
@@ -161,24 +163,26 @@ impl Membership {
             let header = Header { src: self.me.clone(), src_incarnation: self.swim.incarnation(), dst, message };
             self.send_packet(node, identity::encode_packet(&header, &[]));
         }
-        self.start_check(target.node);
     }
 
     /// Handles `packet` if it belongs to a direct probe. Returns false for any other packet.
     pub(super) fn handle_probe_packet(&mut self, from: NodeId, packet: &[u8]) -> bool {
-        if packet != PING && packet != ACK {
+        let [kind @ (PING | ACK), timestamp @ ..] = packet else { return false };
+        if !matches!(timestamp.len(), 0 | 2) {
             return false;
         }
         self.on_direct_message(from);
-        if packet == ACK {
-            self.load.record_ack(from, 0, self.now);
-        }
-        if packet == PING {
-            self.send_packet(from, ACK.to_vec());
+        if *kind == PING {
+            self.send_packet(from, [&[ACK], timestamp].concat());
             self.notify_if_marked_down(from);
-        } else if self.neighbors.unanswered.is_none() {
-            // Avoid a wakeup.
-            self.timers.cancel(&TimerEvent::NeighborProbeTimeout);
+        } else if let Ok(sent_at) = timestamp.try_into().map(u16::from_be_bytes) {
+            let rtt = TIMESTAMP_UNIT * self.timestamp().wrapping_sub(sent_at).into();
+            let slowdown = self.load.record_answer(from, rtt);
+            // The timestamp is rounded, so the probe may have been sent up to one unit later.
+            self.suspicions.record_answer(self.timers.detector_time(self.now) - rtt + TIMESTAMP_UNIT, slowdown);
+            if self.load.slowdown() > 1 {
+                self.schedule_probe();
+            }
         }
         true
     }
@@ -208,14 +212,14 @@ impl Membership {
     pub(super) fn ping_unresponsive_members(&mut self) {
         let unresponsive = self.table.iter().filter(|(_, info)| info.unresponsive && info.liveness == Liveness::Alive);
         for node in unresponsive.map(|(node, _)| node).sample(&mut self.rng, MAX_EXTRA_PINGS) {
-            self.send_packet(node, PING.to_vec());
+            self.send_packet(node, vec![PING]);
         }
     }
 
     /// Pings a member that has become alive if it failed a check before.
     pub(super) fn ping_if_unresponsive(&mut self, node: NodeId) {
         if self.is_unresponsive(node) {
-            self.send_packet(node, PING.to_vec());
+            self.send_packet(node, vec![PING]);
         }
     }
 
@@ -224,10 +228,6 @@ impl Membership {
     }
 
     fn send_packet(&mut self, to: NodeId, packet: Vec<u8>) {
-        if packet == PING {
-            // These pings have no number, so the answer must not be matched with an earlier one.
-            self.load.forget_probes(to);
-        }
         self.send_message(to, Message::Gossip(packet), true);
     }
 }

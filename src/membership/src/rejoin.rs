@@ -245,11 +245,10 @@ impl Membership {
         self.outputs.push_back(Output::NewGeneration(generation));
 
         let retained = self.members_to_retain();
-        self.timers.drop_foca_timers();
         self.suspicions.clear_suspicions();
         self.table.clear_foca_state();
         let seed = self.seed.wrapping_add(generation.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        self.swim = FocaAdapter::new(self.me.clone(), self.config, seed);
+        self.swim = FocaAdapter::new(self.me.clone(), seed);
         let effects = self.swim.apply(retained, false);
         self.apply_effects(effects, SyncScope::All, None);
         self.announce_rejoin(reported_by);

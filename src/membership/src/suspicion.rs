@@ -2,30 +2,32 @@
 //!
 //! Additional rules prevent a partitioned node from marking healthy members as down.
 //!
-//! - **Suspicion.** A failed probe raises a suspicion. A broken connection or another node's report
-//!   only triggers a direct check, and the member is suspected only if the check fails. The suspect
-//!   is notified repeatedly over a stream. A few other members, the confirmers, check the suspect
-//!   themselves and report the result.
+//! - **Suspicion.** An unanswered probe, a late heartbeat or a broken connection triggers a direct
+//!   check and an indirect probe. The member is suspected if both fail. The suspect is notified
+//!   repeatedly over a stream. A few other members, the confirmers, check the suspect themselves
+//!   and report the result.
 //! - **Dynamic timeout.** An unconfirmed suspicion lasts three times as long as a fully confirmed
 //!   suspicion. In between, the timeout falls with the logarithm of the number of confirmations.
 //!   The timeout restarts if the suspect has sent a message since the suspicion began.
+//! - **Reference round trip.** A suspicion expires only after another member has answered a probe
+//!   that was sent during the suspicion. A slow answer extends the timeout. The suspect's answer
+//!   could otherwise still be waiting in a queue of this node or of the network.
 //! - **Isolation.** A node that receives no messages at all may be partitioned itself, so it defers
 //!   expired suspicions. When messages arrive again, the node resends each suspicion and allows
 //!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
 //!   long, the node marks all members as down together and rejoins.
 //! - **Verification.** A report that a member is down triggers a direct check first if the member
-//!   was seen recently or had no time to refute a suspicion, and always in a small cluster. The two
+//!   was seen recently or had no time to refute a suspicion, and always by its neighbors. The two
 //!   sides of a healed partition therefore do not mark live members as down.
 //! - **Local health.** A node probes more slowly if its probes fail while it receives nothing, or
 //!   if it has to refute suspicions.
 
-use super::identity::{self, Member as FocaMember, Timer};
+use super::identity::{self, Member as FocaMember};
 use super::timers::TimerEvent;
 use super::{Membership, Output, SyncScope};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::time::MonoTime;
-use rand::RngExt;
 use rand::seq::IteratorRandom;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,9 +39,6 @@ const MAX_TIMEOUT_MULTIPLIER: u32 = 3;
 /// The multiple of `suspect_to_down` after which most suspicions are resolved and the suspect has
 /// had time to refute.
 const UNRESOLVED_SUSPICION_MULTIPLIER: u32 = 2;
-/// The expected number of nodes that check a suspect in a large cluster. In a small cluster, every
-/// node does.
-const CHECKERS_IN_LARGE_CLUSTER: u32 = 4;
 /// A node is isolated after this many probe periods without a message from any member.
 const ISOLATION_PERIODS: u32 = 3;
 /// After being isolated for this long, a node concludes that it is partitioned from the cluster.
@@ -53,20 +52,20 @@ pub(super) struct SuspicionTable {
     open: BTreeMap<NodeId, Suspicion>,
     checks: BTreeMap<NodeId, Check>,
     last_message_at: MonoTime,
-    /// When the current probe started.
-    probe_started_at: MonoTime,
     /// Lifeguard's local health score. Zero is healthy.
     health_score: u32,
 }
 
 #[derive(Debug)]
 struct Suspicion {
-    /// The foca timer that marks the suspect as down when it is passed to foca.
-    down_timer: Timer,
+    /// The suspected generation and incarnation. The suspicion ends when foca's entry changes.
+    member: FocaMember,
     since: MonoTime,
     expires_at: MonoTime,
     confirmers: BTreeSet<NodeId>,
     confirmed: BTreeSet<NodeId>,
+    /// The slowdown that the reference round trip requires, or `None` until it has completed.
+    reference_slowdown: Option<u32>,
 }
 
 /// A direct liveness check in progress.
@@ -75,8 +74,9 @@ pub(super) struct Check {
     /// The member's state when the check started. A failed check does not apply to a newer
     /// generation, or after the member has refuted with a newer incarnation.
     member_at_start: FocaMember,
+    started_at: MonoTime,
     responded: bool,
-    /// If true, a failed check raises a suspicion.
+    /// If true, a failed check raises a suspicion. An answer to an indirect probe clears the flag.
     suspect_on_failure: bool,
     /// True if another node reported the member as down. A failed check then marks the member as
     /// down.
@@ -88,7 +88,7 @@ pub(super) struct Check {
 impl SuspicionTable {
     /// Creates an empty table for a healthy node.
     pub fn new(now: MonoTime) -> Self {
-        Self { last_message_at: now, probe_started_at: now, ..Self::default() }
+        Self { last_message_at: now, ..Self::default() }
     }
 
     /// Returns when this node's suspicion of `node` times out, or `None` without a suspicion.
@@ -127,6 +127,21 @@ impl SuspicionTable {
         1 + self.health_score
     }
 
+    /// Records that `node` answered an indirect probe, so it is unreachable only from this node.
+    pub fn record_indirect_answer(&mut self, node: NodeId) {
+        if let Some(check) = self.checks.get_mut(&node) {
+            check.suspect_on_failure = false;
+        }
+    }
+
+    /// Records the answer to a probe that was sent at `sent_at` and that requires `slowdown`.
+    pub fn record_answer(&mut self, sent_at: MonoTime, slowdown: u32) {
+        self.health_score = self.health_score.saturating_sub(1);
+        for suspicion in self.open.values_mut().filter(|suspicion| suspicion.since <= sent_at) {
+            suspicion.reference_slowdown.get_or_insert(slowdown);
+        }
+    }
+
     fn raise_health_score(&mut self) {
         self.health_score = (self.health_score + 1).min(MAX_HEALTH_SCORE);
     }
@@ -150,7 +165,7 @@ impl Membership {
         if self.table.record_message(node, now) {
             self.outputs.push_back(Output::ReachabilityChanged(node));
         }
-        self.neighbors.record_answer(node);
+        self.timers.cancel(&TimerEvent::ProbeTimeout(node));
         if let Some(check) = self.suspicions.checks.get_mut(&node) {
             check.responded = true;
         }
@@ -187,15 +202,13 @@ impl Membership {
         }
     }
 
-    /// Updates the local health score when foca ends a probe and starts the next one.
-    pub(super) fn update_local_health(&mut self, failed: bool) {
-        let received_nothing = self.suspicions.last_message_at <= self.suspicions.probe_started_at;
-        if failed && received_nothing {
-            self.suspicions.raise_health_score();
-        } else if !failed {
-            self.suspicions.health_score = self.suspicions.health_score.saturating_sub(1);
+    /// Handles the checks and suspicions whose timers have fired, but whose timeouts the load has
+    /// extended. They have no further timers, because the load may rise or fall at any time.
+    pub(super) fn handle_extended_timeouts(&mut self) {
+        Vec::from_iter(self.suspicions.checks.keys().copied()).into_iter().for_each(|node| self.finish_check(node));
+        for node in Vec::from_iter(self.suspicions.open.keys().copied()) {
+            self.handle_suspicion_timeout(node);
         }
-        self.suspicions.probe_started_at = self.timers.detector_time(self.now);
     }
 
     /// Raises the local health score, because another member suspects this node.
@@ -215,10 +228,16 @@ impl Membership {
         self.check_and_suspect(node);
     }
 
-    /// Checks `node`, and raises a suspicion if the check fails.
+    /// Checks `node` and probes it indirectly. Raises a suspicion if both fail. Does nothing if a
+    /// check is already in progress.
     pub(super) fn check_and_suspect(&mut self, node: NodeId) {
-        if let Some(check) = self.start_check(node) {
+        if self.is_live(node)
+            && !self.suspicions.checks.contains_key(&node)
+            && let Some(check) = self.start_check(node)
+        {
             check.suspect_on_failure = true;
+            let target = check.member_at_start.id().clone();
+            self.probe_indirectly(&target);
         }
     }
 
@@ -227,27 +246,30 @@ impl Membership {
     pub(super) fn start_check(&mut self, node: NodeId) -> Option<&mut Check> {
         if !self.suspicions.checks.contains_key(&node) {
             let member_at_start = self.swim.find(node)?.clone();
-            self.timers.schedule(TimerEvent::CheckTimeout(node), 2 * self.timing().probe_rtt, self.now);
+            self.timers.schedule(TimerEvent::CheckTimeout(node), 2 * self.config.probe_rtt, self.now);
             self.send_member_its_entry(node, true);
             let effects = self.swim.announce(member_at_start.id().clone());
             self.apply_effects(effects, SyncScope::NoMembers, None);
             let check = Check {
                 member_at_start,
+                started_at: self.timers.detector_time(self.now),
                 responded: false,
                 suspect_on_failure: false,
                 reported_down: false,
                 requesters: BTreeSet::new(),
             };
             self.suspicions.checks.insert(node, check);
-            self.restore_probe_rate();
+            self.schedule_probe();
         }
         self.suspicions.checks.get_mut(&node)
     }
 
-    /// Ends the direct check of `node`. If the check failed, marks the member as unresponsive, and
-    /// possibly as suspect or down. Sends the result to the members that requested the check.
+    /// Ends the direct check of `node` if it has timed out. If the check failed, marks the member as
+    /// unresponsive, and possibly as suspect or down. Sends the result to the requesters.
     pub(super) fn finish_check(&mut self, node: NodeId) {
-        let Some(check) = self.suspicions.checks.remove(&node) else { return };
+        let (now, timeout) = (self.timers.detector_time(self.now), 2 * self.timing().probe_rtt);
+        let is_over = |_: &NodeId, check: &mut Check| now.since(check.started_at) >= timeout;
+        let Some((_, check)) = self.suspicions.checks.extract_if(node..=node, is_over).next() else { return };
         let member =
             self.swim.find(node).filter(|member| !check.responded && member.id() == check.member_at_start.id());
         let (is_unresponsive, is_unrefuted) =
@@ -259,6 +281,9 @@ impl Membership {
         if is_unrefuted && check.reported_down && is_live && !self.is_isolated() {
             self.mark_down(node);
         } else if is_unrefuted && check.suspect_on_failure {
+            if self.suspicions.last_message_at <= check.started_at {
+                self.suspicions.raise_health_score();
+            }
             self.mark_suspect(node);
         }
         if let Some(entry) = self.swim.find(node).map(identity::to_entry) {
@@ -281,15 +306,14 @@ impl Membership {
     }
 
     /// Reacts to a member becoming suspect: schedules [`TimerEvent::UnresolvedSuspicionTimeout`],
-    /// and may check the member directly.
+    /// and checks the member if it is a neighbor.
     pub(super) fn on_member_suspected(&mut self, node: NodeId) {
         self.timers.schedule(
             TimerEvent::UnresolvedSuspicionTimeout(node),
             self.unresolved_suspicion_timeout(),
             self.now,
         );
-        let live = u32::try_from(self.table.live_count()).unwrap_or(u32::MAX).max(1);
-        if !self.is_large_cluster() || self.rng.random_range(0..live) < CHECKERS_IN_LARGE_CLUSTER {
+        if self.is_neighbor(node) {
             self.start_check(node);
         }
     }
@@ -323,7 +347,7 @@ impl Membership {
         // other side of a partition.
         let could_refute =
             info.liveness == Liveness::Suspect && self.now.since(info.since) >= self.timing().suspect_to_down / 2;
-        if could_refute && !seen_recently && self.is_large_cluster() {
+        if could_refute && !seen_recently && !self.is_neighbor(node) {
             return true;
         }
         match self.start_check(node) {
@@ -336,10 +360,9 @@ impl Membership {
     }
 
     /// Handles a live member that another node's table lists as down. The entry may be old, so this
-    /// node first checks the member (in a small cluster) or suspects the member (in a large
-    /// cluster).
+    /// node first checks a neighbor, and suspects any other member.
     pub(super) fn verify_down_entry(&mut self, node: NodeId) {
-        if self.is_large_cluster() {
+        if !self.is_neighbor(node) {
             self.mark_suspect(node);
         } else if self.table.get(node).is_some_and(|info| info.unresponsive) {
             self.mark_down(node);
@@ -351,7 +374,7 @@ impl Membership {
     /// Returns true if another down entry for `node` would change nothing. The member is already
     /// suspect, and will either refute or time out.
     pub(super) fn is_down_entry_redundant(&self, node: NodeId) -> bool {
-        self.is_large_cluster() && self.table.liveness(node) == Some(Liveness::Suspect)
+        !self.is_neighbor(node) && self.table.liveness(node) == Some(Liveness::Suspect)
     }
 
     /// Marks a member as down and gossips the change.
@@ -364,35 +387,34 @@ impl Membership {
 
 // Suspicions.
 impl Membership {
-    /// Marks a live member as suspect, as a failed probe would.
+    /// Marks a live member as suspect, starts the timeout of the suspicion, and notifies the suspect
+    /// and the confirmers.
     pub(super) fn mark_suspect(&mut self, node: NodeId) {
         let Some(member) = self.swim.find(node).filter(|member| member.state() != foca::State::Down) else { return };
         let suspect = FocaMember::new(member.id().clone(), member.incarnation(), foca::State::Suspect);
-        let down_timer = self.swim.down_timer_for(&suspect);
-        let effects = self.swim.apply(vec![suspect], true);
+        let effects = self.swim.apply(vec![suspect.clone()], true);
         self.apply_effects(effects, SyncScope::Members(vec![node]), None);
-        self.open_suspicion(node, down_timer);
-    }
-
-    /// Starts the timeout of a suspicion, and notifies the suspect and the confirmers.
-    pub(super) fn open_suspicion(&mut self, node: NodeId, down_timer: Timer) {
-        if self.suspicions.open.get(&node).is_some_and(|suspicion| suspicion.down_timer == down_timer) {
-            return; // foca repeats the suspicion after every failed probe.
+        if self.suspicions.open.get(&node).is_some_and(|suspicion| suspicion.member == suspect) {
+            return;
         }
         // A member that has not yet responded to a check by this node is not used as a confirmer.
         let can_confirm = |n: &NodeId| {
             *n != node && self.table.liveness(*n) == Some(Liveness::Alive) && !self.suspicions.awaits_response(*n)
         };
-        let neighbors = self.neighbors();
-        let others =
-            self.swim.active().map(|member| member.id().node).filter(|n| neighbors.contains(n) && can_confirm(n));
+        let others = self.neighbors().into_iter().filter(can_confirm);
         let confirmers: BTreeSet<NodeId> = others.sample(&mut self.rng, CONFIRMERS).into_iter().collect();
         let now = self.timers.detector_time(self.now);
         let wait = suspicion_timeout(self.config.suspect_to_down, 0, confirmers.len());
-        let suspicion =
-            Suspicion { down_timer, since: now, expires_at: now + wait, confirmers, confirmed: BTreeSet::new() };
+        let suspicion = Suspicion {
+            member: suspect,
+            since: now,
+            expires_at: now + wait,
+            confirmers,
+            confirmed: BTreeSet::new(),
+            reference_slowdown: None,
+        };
         self.suspicions.open.insert(node, suspicion);
-        self.restore_probe_rate();
+        self.schedule_probe();
         self.timers.schedule(TimerEvent::SuspicionTimeout(node), wait, self.now);
         self.timers.schedule(TimerEvent::RenotifySuspect(node), self.timing().probe_period, self.now);
         self.send_member_its_entry(node, true);
@@ -404,6 +426,7 @@ impl Membership {
         let Some(suspicion) = self.suspicions.open.get(&node) else { return };
         let unconfirmed: Vec<NodeId> = suspicion.confirmers.difference(&suspicion.confirmed).copied().collect();
         for confirmer in unconfirmed {
+            self.send_probe(confirmer);
             self.send_entries(confirmer, vec![entry.clone()], true);
         }
     }
@@ -429,7 +452,7 @@ impl Membership {
     /// Notifies the suspect again, once per probe period until the suspicion ends.
     pub(super) fn renotify_suspect(&mut self, node: NodeId) {
         let Some(suspicion) = self.suspicions.open.get(&node) else { return };
-        if self.swim.is_stale_timer(&suspicion.down_timer) {
+        if self.swim.find(node) != Some(&suspicion.member) {
             self.suspicions.open.remove(&node);
             return;
         }
@@ -445,7 +468,7 @@ impl Membership {
         else {
             return;
         };
-        if self.swim.is_stale_timer(&suspicion.down_timer) {
+        if self.swim.find(node) != Some(&suspicion.member) {
             self.suspicions.open.remove(&node);
             return;
         }
@@ -453,28 +476,29 @@ impl Membership {
             suspicion.since = now;
             suspicion.expires_at = now + self.config.suspect_to_down;
             suspicion.confirmed.clear();
+            suspicion.reference_slowdown = None;
             self.timers.schedule(TimerEvent::SuspicionTimeout(node), self.config.suspect_to_down, self.now);
             self.request_confirmations(node);
             return;
         }
-        // The timer ignores load, which may rise or fall while the suspicion lasts.
-        let slowdown = self.load.slowdown_of(node, self.now);
+        let reference_slowdown = suspicion.reference_slowdown;
+        let slowdown = self.load.slowdown_of(node).max(reference_slowdown.unwrap_or(1));
         let min_timeout = self.config.suspect_to_down * slowdown;
         let timeout = suspicion_timeout(min_timeout, suspicion.confirmed.len(), suspicion.confirmers.len());
         if slowdown > 1 && now < suspicion.since + timeout {
-            suspicion.expires_at = now + self.config.probe_period;
-            return self.timers.schedule(TimerEvent::SuspicionTimeout(node), self.config.probe_period, self.now);
+            return;
         }
         if !self.is_isolated() {
-            return self.expire_suspicion(node);
-        }
-        if self.all_suspicions_expired(now) {
+            if reference_slowdown.is_some() {
+                self.expire_suspicion(node);
+            }
+        } else if self.all_suspicions_expired(now) {
             let all: Vec<NodeId> = self.suspicions.open.keys().copied().collect();
             all.into_iter().for_each(|node| self.expire_suspicion(node));
         } else if now.since(self.suspicions.last_message_at) > MAX_ISOLATION * self.load.slowdown() {
             self.mark_all_down();
         } else {
-            self.timers.schedule(TimerEvent::SuspicionTimeout(node), self.timing().probe_period, self.now);
+            self.timers.schedule_within(TimerEvent::SuspicionTimeout(node), self.timing().probe_period, self.now);
         }
     }
 
@@ -485,11 +509,11 @@ impl Membership {
 
     fn expire_suspicion(&mut self, node: NodeId) {
         let Some(suspicion) = self.suspicions.open.remove(&node) else { return };
-        if self.swim.is_stale_timer(&suspicion.down_timer) {
-            return;
+        if self.swim.find(node) == Some(&suspicion.member) {
+            self.mark_down(node);
+            // A member that is running rejoins when it receives this entry.
+            self.send_member_its_entry(node, false);
         }
-        let effects = self.swim.handle_timer(suspicion.down_timer);
-        self.apply_effects(effects, SyncScope::NoMembers, None);
     }
 
     /// Marks all members as down after a long isolation. foca then reports that it is idle, which

@@ -101,7 +101,8 @@ fn heartbeats_reduce_probes_without_slowing_detection() {
     for seed in 0..40 {
         let mut sim = Sim::joined(5, seed);
         sim.set_hub(2);
-        sim.run(10 * SEC + Duration::from_millis(137 * seed));
+        // The crashes are spread evenly over the interval between two heartbeats.
+        sim.run(10 * SEC + super::harness::HEARTBEAT_INTERVAL * (2 * seed as u32 + 1) / 80);
         let victim = seed as usize % 5;
         sim.reports.clear();
         sim.crash(victim);
@@ -115,7 +116,8 @@ fn heartbeats_reduce_probes_without_slowing_detection() {
     }
     let max = elapsed.iter().max().copied().unwrap();
     println!("a crash is seen by all after {:?} (p50), {max:?} at most", median(elapsed.clone()));
-    assert!(median(elapsed) <= 2_500 * MS && max <= 3_500 * MS);
+    // Half a heartbeat interval, its tolerance, a check and a suspicion add up to 2.48 s.
+    assert!(median(elapsed) <= 2_600 * MS && max <= 3_500 * MS);
 }
 
 /// A node that is partitioned together with the hub has no heartbeat peer on the other side.
@@ -280,16 +282,18 @@ fn confirmations_shorten_suspicion_timeout() {
         let mut sim = Sim::joined(10, 3);
         sim.crash(0);
         if partition_confirmers {
-            // Partition the confirmers. The loop below keeps node 1 from considering itself
-            // isolated.
+            // Partition the confirmers. The loop below supplies the message and the answered probe
+            // without which node 1 would defer the timeout.
             (2..10).for_each(|i| sim.side[i] = 1);
         }
         let start = sim.now;
         sim.with_node(1, |membership, _| membership.mark_suspect(id(0)));
-        let keep_connected = |sim: &mut Sim| sim.with_node(1, |membership, now| membership.record_message(id(5), now));
         while sim.liveness(1, 0) != Some(Liveness::Down) {
             sim.run(100 * MS);
-            keep_connected(&mut sim);
+            sim.with_node(1, |membership, now| {
+                membership.record_message(id(5), now);
+                membership.suspicions.record_answer(now, 1);
+            });
             assert!(sim.now.since(start) < 10 * SEC);
         }
         sim.now.since(start)
@@ -297,6 +301,17 @@ fn confirmations_shorten_suspicion_timeout() {
     let (unconfirmed, confirmed) = (time_to_down(true), time_to_down(false));
     assert!(confirmed < timing().suspect_to_down + 200 * MS, "{confirmed:?}");
     assert!(unconfirmed > timing().suspect_to_down * 2, "{unconfirmed:?}");
+}
+
+#[test]
+fn node_whose_probes_are_all_unanswered_marks_no_node_down() {
+    let mut sim = Sim::joined(10, 3);
+    sim.side[1] = 1;
+    for _ in 0..200 {
+        sim.run(100 * MS);
+        sim.with_node(1, |membership, now| membership.record_message(id(5), now));
+    }
+    assert!(!sim.reports.iter().any(|report| report.observer == 1 && report.to == Liveness::Down));
 }
 
 #[test]
@@ -343,7 +358,7 @@ fn table_with_many_down_entries_raises_few_suspicions() {
 #[test]
 fn member_lookup_works_after_foca_shuffles_list() {
     let me = Identity::new(id(0), addr(0), 1);
-    let mut swim = FocaAdapter::new(me, timing(), 1);
+    let mut swim = FocaAdapter::new(me, 1);
     for n in 1..200 {
         drop(swim.apply(vec![FocaMember::alive(Identity::new(id(n), addr(n), 1))], false));
         if n == 50 {
@@ -385,7 +400,7 @@ fn cluster_reconnects_from_persisted_tables_after_full_restart() {
 #[test]
 fn leaving_node_is_away_immediately_and_down_after_grace() {
     let mut sim = Sim::joined(5, 1);
-    sim.with_node(2, |membership, now| membership.leave(false, now));
+    sim.with_node(2, |membership, now| membership.leave(false, &BTreeSet::new(), now));
     sim.crash(2);
     sim.run(10 * MS);
     assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
@@ -394,14 +409,14 @@ fn leaving_node_is_away_immediately_and_down_after_grace() {
     assert!(sim.run_until(2 * SEC, Sim::all_alive));
     assert_eq!(down_reports(&sim), 0);
 
-    sim.with_node(2, |membership, now| membership.leave(false, now));
+    sim.with_node(2, |membership, now| membership.leave(false, &BTreeSet::new(), now));
     sim.crash(2);
     sim.run(RESTART_GRACE - SEC);
     assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
     sim.run(2 * SEC);
     assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Down)));
 
-    sim.with_node(3, |membership, now| membership.leave(true, now));
+    sim.with_node(3, |membership, now| membership.leave(true, &BTreeSet::new(), now));
     sim.crash(3);
     sim.run(10 * MS);
     assert!([0, 1, 4].iter().all(|observer| sim.liveness(*observer, 3) == Some(Liveness::Down)));
@@ -410,7 +425,7 @@ fn leaving_node_is_away_immediately_and_down_after_grace() {
 #[test]
 fn last_remaining_node_keeps_grace_period_of_leaving_node() {
     let mut sim = Sim::joined(2, 1);
-    sim.with_node(1, |membership, now| membership.leave(false, now));
+    sim.with_node(1, |membership, now| membership.leave(false, &BTreeSet::new(), now));
     sim.crash(1);
     sim.run(RESTART_GRACE - SEC);
     assert_eq!(sim.liveness(0, 1), Some(Liveness::Away));
@@ -477,6 +492,41 @@ fn stalled_node_recovers_in_one_second_and_suspects_no_others() {
         assert!(sim.reports.iter().all(|report| report.observer != 6 && report.target == 6), "seed {seed}");
         assert_eq!(rejoins(&sim, (0..10).filter(|i| *i != 6)), 0);
     }
+}
+
+#[test]
+fn crash_after_short_overload_is_detected_within_seconds() {
+    for seed in 0..5 {
+        let mut sim = Sim::joined(7, seed);
+        sim.extra_latency = 800 * MS;
+        sim.run(1_500 * MS);
+        sim.extra_latency = Duration::ZERO;
+        sim.run(3_500 * MS);
+        assert_eq!(down_reports(&sim), 0, "seed {seed}");
+        sim.crash(3);
+        let start = sim.now;
+        assert!(sim.run_until(20 * SEC, |sim| (0..7).all(|n| n == 3 || sim.liveness(n, 3) == Some(Liveness::Down))));
+        println!("detected after {:?}", sim.now.since(start));
+        assert!(sim.now.since(start) <= 7 * SEC, "seed {seed}");
+    }
+}
+
+#[test]
+fn sudden_latency_of_seconds_marks_no_node_down() {
+    for (count, latency) in [(5, SEC), (10, 600 * MS), (40, SEC)] {
+        let mut sim = Sim::joined(count, 3);
+        sim.extra_latency = latency;
+        sim.run(30 * SEC);
+        assert_eq!(down_reports(&sim), 0, "{count} nodes");
+    }
+}
+
+#[test]
+fn leave_message_goes_to_voters_first() {
+    let mut sim = Sim::joined(10, 1);
+    let membership = &mut sim.nodes[0].membership;
+    membership.leave(false, &BTreeSet::from([id(7)]), sim.now);
+    assert!(matches!(membership.poll_output(), Some(Output::Send { to, .. }) if to == id(7)));
 }
 
 #[test]

@@ -1,9 +1,5 @@
 //! The failure detector's timer queue and its clock, detector time.
 //!
-//! foca's timers cannot be cancelled and must fire in order of deadline and then kind: an indirect
-//! probe fires before a new probe that is due at the same instant. All timers are in one ordered
-//! map.
-//!
 //! Detector time pauses while this node is stalled (by swapping, suspension or overload), so that
 //! the node does not mistake its own stall for the failure of other members. If the earliest
 //! deadline is missed by more than `tolerance` (see [`Timers::detect_stall`]), the clock is set
@@ -15,7 +11,6 @@
 //! timer has fired. A node that is always late therefore still makes progress and is only slower to
 //! suspect others, as in Lifeguard.
 
-use super::identity::Timer;
 use peer_model::ids::NodeId;
 use peer_model::time::MonoTime;
 use std::collections::BTreeMap;
@@ -24,10 +19,10 @@ use std::time::Duration;
 /// The action to take when a timer fires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TimerEvent {
-    /// Pass this timer, which foca requested, back to foca.
-    Foca(Timer),
-    /// Probe the current neighbor indirectly if it has not answered.
-    NeighborProbeTimeout,
+    /// Probe the next neighbor.
+    Probe,
+    /// Check this member, which has not answered a probe.
+    ProbeTimeout(NodeId),
     /// End the direct check of this member. The check fails if the member has not responded.
     CheckTimeout(NodeId),
     /// Mark this member as down if this node's suspicion of the member has timed out.
@@ -38,26 +33,11 @@ pub(super) enum TimerEvent {
     UnresolvedSuspicionTimeout(NodeId),
 }
 
-impl TimerEvent {
-    /// Returns the firing order among timers with the same deadline, as foca requires it.
-    fn rank(&self) -> u8 {
-        match self {
-            TimerEvent::Foca(Timer::SendIndirectProbe { .. }) | TimerEvent::NeighborProbeTimeout => 0,
-            TimerEvent::Foca(Timer::ProbeRandomMember(_)) => 1,
-            TimerEvent::Foca(_) => 3,
-            TimerEvent::CheckTimeout(_) => 4,
-            TimerEvent::RenotifySuspect(_) => 5,
-            TimerEvent::SuspicionTimeout(_) => 6,
-            TimerEvent::UnresolvedSuspicionTimeout(_) => 7,
-        }
-    }
-}
-
 /// The timer queue and the offset of detector time.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// Keyed by deadline in detector time, rank and insertion order.
-    queue: BTreeMap<(MonoTime, u8, u64), TimerEvent>,
+    /// Keyed by deadline in detector time and insertion order.
+    queue: BTreeMap<(MonoTime, u64), TimerEvent>,
     next_sequence: u64,
     /// The total time for which detector time has been paused.
     paused_for: Duration,
@@ -70,7 +50,7 @@ impl Timers {
     /// Schedules `event` to fire `after` from now.
     pub fn schedule(&mut self, event: TimerEvent, after: Duration, now: MonoTime) {
         self.next_sequence += 1;
-        self.queue.insert(((now - self.paused_for) + after, event.rank(), self.next_sequence), event);
+        self.queue.insert(((now - self.paused_for) + after, self.next_sequence), event);
     }
 
     /// Converts `now` to detector time, which pauses during local stalls.
@@ -85,7 +65,7 @@ impl Timers {
 
     /// Returns the earliest deadline, in the caller's monotonic time.
     pub fn deadline(&self) -> Option<MonoTime> {
-        self.queue.first_key_value().map(|((at, _, _), _)| *at + self.paused_for)
+        self.queue.first_key_value().map(|((at, _), _)| *at + self.paused_for)
     }
 
     /// Removes and returns the next timer that is due at `now`.
@@ -97,26 +77,13 @@ impl Timers {
         self.queue.pop_first().map(|(_, event)| event)
     }
 
-    /// Removes and returns the indirect probe timer for `probed`. foca requires this timer to fire
-    /// even if the direct probe was answered.
-    pub fn take_indirect_probe(&mut self, probed: NodeId) -> Option<Timer> {
-        let is_indirect_probe = |event: &TimerEvent| matches!(event, TimerEvent::Foca(Timer::SendIndirectProbe { probed_id, .. }) if probed_id.node == probed);
-        let key = self.queue.iter().find(|(_, event)| is_indirect_probe(event)).map(|(key, _)| *key)?;
-        match self.queue.remove(&key) {
-            Some(TimerEvent::Foca(timer)) => Some(timer),
-            _ => None,
-        }
-    }
-
-    /// Reschedules the next probe to an earlier time if necessary, so that the probe starts within
-    /// `wait`.
-    pub fn schedule_probe_within(&mut self, wait: Duration, now: MonoTime) {
+    /// Schedules `event` so that it fires within `wait`. Replaces a later timer for the same event.
+    pub fn schedule_within(&mut self, event: TimerEvent, wait: Duration, now: MonoTime) {
         let latest = self.detector_time(now) + wait;
-        let is_late = |(at, _, _): &(MonoTime, u8, u64), event: &TimerEvent| {
-            *at > latest && matches!(event, TimerEvent::Foca(Timer::ProbeRandomMember(_)))
-        };
-        let late: Vec<_> = self.queue.extract_if(.., |key, event| is_late(key, event)).collect();
-        self.queue.extend(late.into_iter().map(|((_, rank, sequence), event)| ((latest, rank, sequence), event)));
+        if !self.queue.range(..=(latest, u64::MAX)).any(|(_, scheduled)| *scheduled == event) {
+            self.cancel(&event);
+            self.schedule(event, wait, now);
+        }
     }
 
     /// Pauses detector time if a deadline was missed by more than `tolerance`, and returns the time
@@ -143,11 +110,6 @@ impl Timers {
         self.queue.retain(|_, scheduled| scheduled != event);
     }
 
-    /// Drops foca's timers. They are invalid for a new foca instance.
-    pub fn drop_foca_timers(&mut self) {
-        self.queue.retain(|_, event| !matches!(event, TimerEvent::Foca(_)));
-    }
-
     /// Drops all timers.
     pub fn clear(&mut self) {
         self.queue.clear();
@@ -166,25 +128,6 @@ mod tests {
 
     fn check(n: u128) -> TimerEvent {
         TimerEvent::CheckTimeout(NodeId::from_u128(n))
-    }
-
-    #[test]
-    fn simultaneous_timers_fire_in_foca_order() {
-        let mut timers = Timers::default();
-        let probed = super::super::identity::Identity::tombstone(NodeId::from_u128(1));
-        timers.schedule(check(9), 10 * MS, at(0));
-        timers.schedule(TimerEvent::Foca(Timer::ProbeRandomMember(0)), 10 * MS, at(0));
-        timers.schedule(
-            TimerEvent::Foca(Timer::SendIndirectProbe { probed_id: probed.clone(), token: 0 }),
-            10 * MS,
-            at(0),
-        );
-        assert_eq!(timers.pop_due(at(9)), None);
-        let first = timers.pop_due(at(10));
-        assert_eq!(first, Some(TimerEvent::Foca(Timer::SendIndirectProbe { probed_id: probed, token: 0 })));
-        assert_eq!(timers.pop_due(at(10)), Some(TimerEvent::Foca(Timer::ProbeRandomMember(0))));
-        assert_eq!(timers.pop_due(at(10)), Some(check(9)));
-        assert_eq!(timers.deadline(), None);
     }
 
     #[test]

@@ -185,7 +185,7 @@ pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measu
         }
     }
     if is_selected("overload") {
-        for cost_ms in [20, 50, 100] {
+        for cost_ms in [20, 100, 400] {
             let row = format!("false positives in 40 s if every event takes {cost_ms} ms");
             record(&row, cluster.measure_overload(cost_ms, 40).to_string());
         }
