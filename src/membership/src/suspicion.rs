@@ -165,7 +165,7 @@ impl Membership {
         if self.table.record_message(node, now) {
             self.outputs.push_back(Output::ReachabilityChanged(node));
         }
-        self.timers.cancel(&TimerEvent::ProbeTimeout(node));
+        self.timers.cancel(TimerEvent::ProbeTimeout(node));
         if let Some(check) = self.suspicions.checks.get_mut(&node) {
             check.responded = true;
         }

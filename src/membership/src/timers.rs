@@ -13,11 +13,11 @@
 
 use peer_model::ids::NodeId;
 use peer_model::time::MonoTime;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The action to take when a timer fires.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TimerEvent {
     /// Probe the next neighbor.
     Probe,
@@ -36,9 +36,10 @@ pub(super) enum TimerEvent {
 /// The timer queue and the offset of detector time.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// Keyed by deadline in detector time and insertion order.
-    queue: BTreeMap<(MonoTime, u64), TimerEvent>,
-    next_sequence: u64,
+    /// The timers in the order of their deadlines, in detector time.
+    queue: BTreeSet<(MonoTime, TimerEvent)>,
+    /// The deadline of each event in `queue`.
+    deadlines: BTreeMap<TimerEvent, MonoTime>,
     /// The total time for which detector time has been paused.
     paused_for: Duration,
     /// True if a stall has delayed the timers by the additional `tolerance` and no timer has fired
@@ -47,10 +48,12 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Schedules `event` to fire `after` from now.
+    /// Schedules `event` to fire `after` from now. Replaces an existing timer for the same event.
     pub fn schedule(&mut self, event: TimerEvent, after: Duration, now: MonoTime) {
-        self.next_sequence += 1;
-        self.queue.insert(((now - self.paused_for) + after, self.next_sequence), event);
+        self.cancel(event);
+        let at = self.detector_time(now) + after;
+        self.queue.insert((at, event));
+        self.deadlines.insert(event, at);
     }
 
     /// Converts `now` to detector time, which pauses during local stalls.
@@ -65,7 +68,7 @@ impl Timers {
 
     /// Returns the earliest deadline, in the caller's monotonic time.
     pub fn deadline(&self) -> Option<MonoTime> {
-        self.queue.first_key_value().map(|((at, _), _)| *at + self.paused_for)
+        self.queue.first().map(|(at, _)| *at + self.paused_for)
     }
 
     /// Removes and returns the next timer that is due at `now`.
@@ -74,14 +77,14 @@ impl Timers {
             return None;
         }
         self.tolerance_added = false;
-        self.queue.pop_first().map(|(_, event)| event)
+        let (_, event) = self.queue.pop_first()?;
+        self.deadlines.remove(&event);
+        Some(event)
     }
 
-    /// Schedules `event` so that it fires within `wait`. Replaces a later timer for the same event.
+    /// Like [`Timers::schedule`], but keeps an existing timer that fires earlier.
     pub fn schedule_within(&mut self, event: TimerEvent, wait: Duration, now: MonoTime) {
-        let latest = self.detector_time(now) + wait;
-        if !self.queue.range(..=(latest, u64::MAX)).any(|(_, scheduled)| *scheduled == event) {
-            self.cancel(&event);
+        if self.deadlines.get(&event).is_none_or(|at| *at > self.detector_time(now) + wait) {
             self.schedule(event, wait, now);
         }
     }
@@ -105,14 +108,17 @@ impl Timers {
         Some(late)
     }
 
-    /// Drops the timers for `event`.
-    pub fn cancel(&mut self, event: &TimerEvent) {
-        self.queue.retain(|_, scheduled| scheduled != event);
+    /// Drops the timer for `event`.
+    pub fn cancel(&mut self, event: TimerEvent) {
+        if let Some(at) = self.deadlines.remove(&event) {
+            self.queue.remove(&(at, event));
+        }
     }
 
     /// Drops all timers.
     pub fn clear(&mut self) {
         self.queue.clear();
+        self.deadlines.clear();
     }
 }
 
