@@ -143,6 +143,12 @@ pub const IDLE_MEMORY_LEADER: Metric =
     Metric { name: "idle: added memory on the leader", unit: "MB RSS", goal: Some(25.0) };
 /// Memory overhead on an idle worker.
 pub const IDLE_MEMORY_WORKER: Metric = Metric { name: "- added memory on a worker", unit: "MB RSS", goal: Some(25.0) };
+/// Memory overhead on an idle leader, without mapped files such as the binary.
+pub const IDLE_ANONYMOUS_LEADER: Metric =
+    Metric { name: "idle: added anonymous memory on the leader", unit: "MB", goal: None };
+/// Memory overhead on an idle worker, without mapped files.
+pub const IDLE_ANONYMOUS_WORKER: Metric =
+    Metric { name: "- added anonymous memory on a worker", unit: "MB", goal: None };
 /// CPU overhead on an idle leader.
 pub const IDLE_CPU_LEADER: Metric =
     Metric { name: "idle: added CPU time on the leader", unit: "CPU s/min", goal: Some(0.15) };
@@ -213,6 +219,8 @@ pub const ALL: &[Metric] = &[
     FAILED_DRAIN,
     IDLE_MEMORY_LEADER,
     IDLE_MEMORY_WORKER,
+    IDLE_ANONYMOUS_LEADER,
+    IDLE_ANONYMOUS_WORKER,
     IDLE_CPU_LEADER,
     IDLE_CPU_WORKER,
     IDLE_BYTES_LEADER,

@@ -111,22 +111,24 @@ pub fn requests(cluster: &Cluster) -> Result<Vec<Sample>> {
 #[derive(Clone, Copy)]
 struct ResourceUsage {
     rss_mb: f64,
+    anonymous_mb: f64,
     cpu_s: f64,
     bytes: u64,
 }
 
 fn resource_usage(lab: &Lab, node: usize) -> Result<ResourceUsage> {
-    let mut sum = ResourceUsage { rss_mb: 0.0, cpu_s: 0.0, bytes: lab.link_bytes(node)? };
+    let mut sum = ResourceUsage { rss_mb: 0.0, anonymous_mb: 0.0, cpu_s: 0.0, bytes: lab.link_bytes(node)? };
     for pid in lab.peer_pids(node).into_iter().chain([dockerd_pid(lab, node)?]) {
         sum.rss_mb += memory_kib(pid, "Rss")? as f64 * 1024.0 / 1e6;
+        sum.anonymous_mb += memory_kib(pid, "Anonymous")? as f64 * 1024.0 / 1e6;
         sum.cpu_s += cpu_s(pid)?;
     }
     Ok(sum)
 }
 
-/// Measures each idle node. Returns its final memory in MB, CPU seconds per minute and kB of
-/// traffic per minute.
-fn measure_idle(lab: &Lab) -> Result<Vec<(f64, f64, f64)>> {
+/// Measures each idle node. Returns its final resident and anonymous memory in MB, CPU seconds per
+/// minute and kB of traffic per minute.
+fn measure_idle(lab: &Lab) -> Result<Vec<[f64; 4]>> {
     std::thread::sleep(WARM_UP);
     let sample_all = || (1..=lab.config.nodes).map(|node| resource_usage(lab, node)).collect::<Result<Vec<_>>>();
     let (before, started_at) = (sample_all()?, Instant::now());
@@ -134,7 +136,7 @@ fn measure_idle(lab: &Lab) -> Result<Vec<(f64, f64, f64)>> {
     let minutes = started_at.elapsed().as_secs_f64() / 60.0;
     let difference = |(before, after): (ResourceUsage, ResourceUsage)| {
         let (cpu_s, bytes) = (after.cpu_s - before.cpu_s, after.bytes.saturating_sub(before.bytes));
-        (after.rss_mb, cpu_s / minutes, bytes as f64 / minutes / 1e3)
+        [after.rss_mb, after.anonymous_mb, cpu_s / minutes, bytes as f64 / minutes / 1e3]
     };
     Ok(before.into_iter().zip(sample_all()?).map(difference).collect())
 }
@@ -153,14 +155,24 @@ pub fn idle(cluster: &Cluster) -> Result<Vec<Sample>> {
     let cluster = orchestrator.form_cluster(lab, cluster.nodes, cluster.image())?.cluster;
     let clustered = measure_idle(lab)?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
-    let added = |node: usize| -> Result<[f64; 3]> {
+    let added = |node: usize| -> Result<[f64; 4]> {
         let (before, after) =
             baseline.get(node - 1).zip(clustered.get(node - 1)).context("the node was not measured")?;
-        Ok([after.0 - before.0, after.1 - before.1, after.2 - before.2])
+        Ok(std::array::from_fn(|n| after[n] - before[n]))
     };
     let metrics_by_role = [
-        [metrics::IDLE_MEMORY_LEADER, metrics::IDLE_CPU_LEADER, metrics::IDLE_BYTES_LEADER],
-        [metrics::IDLE_MEMORY_WORKER, metrics::IDLE_CPU_WORKER, metrics::IDLE_BYTES_WORKER],
+        [
+            metrics::IDLE_MEMORY_LEADER,
+            metrics::IDLE_ANONYMOUS_LEADER,
+            metrics::IDLE_CPU_LEADER,
+            metrics::IDLE_BYTES_LEADER,
+        ],
+        [
+            metrics::IDLE_MEMORY_WORKER,
+            metrics::IDLE_ANONYMOUS_WORKER,
+            metrics::IDLE_CPU_WORKER,
+            metrics::IDLE_BYTES_WORKER,
+        ],
     ];
     let mut samples = Vec::new();
     for (node, node_metrics) in [leader, worker].into_iter().zip(metrics_by_role) {
