@@ -424,8 +424,6 @@ fn api_dependencies(
     }
 }
 
-const DASHBOARD_TOKEN_FILE: &str = "dashboard-token";
-
 const DASHBOARD_ADDR_FILE: &str = "dashboard-addr";
 
 /// Starts the dashboard server, unless it is disabled.
@@ -445,8 +443,6 @@ async fn serve_dashboard(
         DashboardChoice::On(addr) => addr,
     };
     let token = random::secret()?;
-    // Earlier versions stored the token on disk.
-    dir.remove_private(DASHBOARD_TOKEN_FILE)?;
     let serve = |addr| peer_dashboard::serve(addr, token.clone(), sources.clone(), stop.clone());
     if choice != DashboardChoice::Default {
         return serve(addr).await.map(Some);

@@ -3,7 +3,7 @@
 //! A failed first start leaves no files behind, so the next attempt does not inherit its settings.
 
 use super::options::SETTINGS_FILE;
-use super::{AgentConfig, DASHBOARD_TOKEN_FILE, EngineChoice, StartError};
+use super::{AgentConfig, EngineChoice, StartError};
 use peer_engine::{DockerEngine, Engine};
 use peer_identity::DataDir;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,6 @@ impl DataDirBaseline {
         let result = (|| {
             if !self.had_settings {
                 dir.remove_private(SETTINGS_FILE)?;
-                dir.remove_private(DASHBOARD_TOKEN_FILE)?;
                 dir.remove_lock()?;
             }
             anyhow::Ok(())

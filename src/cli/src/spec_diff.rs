@@ -39,7 +39,7 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec, networks: &BTreeMap<Str
 
 /// Returns the spec as the server would return it, or unchanged if the server would refuse it.
 fn canonical(spec: Value) -> Value {
-    CanonicalSpec::from_stored(&spec.to_string()).map_or(spec, |canonical| json!(canonical))
+    CanonicalSpec::parse(&spec.to_string()).map_or(spec, |canonical| json!(canonical))
 }
 
 /// Compares the canonical forms of two specs, and treats null, `{}` and `[]` as absent.

@@ -13,9 +13,9 @@ use crate::requests::PendingWrites;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
 use crate::{Core, disk};
-use peer_lease::Lease;
+use peer_lease::{DurableState, Lease};
 use peer_membership::Membership;
-use peer_model::ids::{NodeId, TaskId};
+use peer_model::ids::TaskId;
 use peer_model::limits;
 use peer_model::node::NodeSpec;
 use peer_model::record::{ClusterSettings, Key, Term, Value};
@@ -116,7 +116,7 @@ impl Core {
     fn start(
         &mut self,
         generation: u64,
-        durable: peer_lease::DurableState,
+        durable: DurableState,
         members: Vec<MemberEntry>,
         first_boot: Option<FirstBoot>,
         permits: BTreeMap<TaskId, u64>,
@@ -194,31 +194,17 @@ impl Core {
 }
 
 /// Returns the persisted lease state, or the initial one on the first start.
-fn read_lease_state(boot: &Boot) -> Result<peer_lease::DurableState, BootError> {
-    let durable = match (read_value::<peer_lease::DurableState>(boot, disk::LEASE, "lease state")?, &boot.first_boot) {
-        (Some(durable), _) => durable,
-        (None, Some(first_boot)) => peer_lease::DurableState {
-            promised: Term::ZERO,
-            voter_set: initial_voter_set(boot.node, first_boot.members.is_none()),
-            round_used: 0,
-            promise_floor: Term::ZERO,
-            restored: false,
-        },
-        (None, None) => return Err(BootError::MissingLeaseState),
-    };
-    let recovery_state = read_value::<(Term, bool)>(boot, disk::PROMISE_FLOOR, "lease state")?;
-    let (promise_floor, restored) = recovery_state.unwrap_or((Term::ZERO, false));
-    Ok(peer_lease::DurableState { promise_floor, restored, ..durable })
-}
-
-/// Returns the initial voter set. The founder is the only voter at first. A joining node starts
-/// with an empty set and learns the current set from replicated records.
-fn initial_voter_set(me: NodeId, is_founder: bool) -> VoterSet {
-    let mut voter_set = VoterSet::initial(me);
-    if !is_founder {
+fn read_lease_state(boot: &Boot) -> Result<DurableState, BootError> {
+    if let Some(durable) = read_value(boot, disk::LEASE, "lease state")? {
+        return Ok(durable);
+    }
+    // The founder is the only voter at first. A joining node starts with an empty set and learns
+    // the current set from replicated records.
+    let mut voter_set = VoterSet::initial(boot.node);
+    if boot.first_boot.as_ref().ok_or(BootError::MissingLeaseState)?.members.is_some() {
         voter_set.voters.clear();
     }
-    voter_set
+    Ok(DurableState::new(voter_set))
 }
 
 fn read_value<T: serde::de::DeserializeOwned>(

@@ -10,8 +10,6 @@ use serde::Serialize;
 pub const GENERATION: &[u8] = b"generation";
 /// The lease's [`peer_lease::DurableState`].
 pub const LEASE: &[u8] = b"lease";
-/// The `promise_floor` and `restored` fields of [`peer_lease::DurableState`].
-pub const PROMISE_FLOOR: &[u8] = b"promise-floor";
 /// The member table.
 pub const MEMBERS: &[u8] = b"members";
 /// Present if a member has sent this node its removal record.

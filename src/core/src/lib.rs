@@ -443,7 +443,6 @@ impl Core {
             }
             Message::ClockRequest => cluster.members.send(from, &Message::ClockResponse { wall: now.wall }, outbox),
             Message::ClockResponse { wall } => self.leader.handle_clock_response(from, wall, cluster, now),
-            Message::LegacyDeltaRequest { .. } | Message::LegacyDelta { .. } | Message::LegacyPushAck { .. } => {}
         }
     }
 
@@ -487,10 +486,7 @@ impl Core {
         use peer_lease::Output;
         let ClusterState { store, members, lease, .. } = &mut self.cluster;
         match output {
-            Output::Persist(durable) => {
-                let recovery_state = disk::put(disk::PROMISE_FLOOR, &(durable.promise_floor, durable.restored));
-                self.outbox.persist_lease(vec![disk::put(disk::LEASE, &durable), recovery_state]);
-            }
+            Output::Persist(durable) => self.outbox.persist_lease(vec![disk::put(disk::LEASE, &durable)]),
             Output::Send { to, message } => members.send_lease(to, message, &mut self.outbox, now.mono),
             Output::Acquired(term) => {
                 self.changes.lease_changed();

@@ -193,8 +193,7 @@ pub fn node_id_from_key(public: &[u8]) -> NodeId {
     NodeId::from_u128(short_digest("peer node", public))
 }
 
-/// Derives a cluster id from the CA's public key. Clusters created before ids were derived from
-/// keys have a random id instead.
+/// Derives a cluster id from the CA's public key.
 pub fn cluster_id_from_key(ca_public: &[u8]) -> ClusterId {
     ClusterId::from_u128(short_digest("peer cluster", ca_public))
 }

@@ -3,8 +3,7 @@
 //!
 //! Every member holds the CA key, because any node can admit new nodes. To keep members from
 //! impersonating each other, a node's id is derived from its key, and the cluster's id from the CA
-//! key. A cluster created before this rule has a random id, and its node ids are not checked
-//! against keys.
+//! key.
 //!
 //! Keys never appear in `Debug` output or errors.
 //!
@@ -78,7 +77,7 @@ pub enum IdentityError {
         reason: String,
     },
     /// A joining node requested an id that is not derived from its key.
-    #[error("the requested node id is not derived from the node's key: upgrade peer on that machine")]
+    #[error("the requested node id is not derived from the node's key")]
     IdKeyMismatch,
 }
 
@@ -135,11 +134,10 @@ impl Identity {
                 format!("belongs to {}, not to {}", cert_name.dns(), name.dns()),
             ));
         }
-        let identity = Self { name, created, ca, cert, pem };
-        if !identity.id_matches_key(name.node, &certs::public_key(&identity.cert)?) {
+        if certs::node_id_from_key(&certs::public_key(&cert)?) != name.node {
             return Err(invalid_part(IdentityPart::Cert, "has a node id that is not derived from its key".to_owned()));
         }
-        Ok(identity)
+        Ok(Self { name, created, ca, cert, pem })
     }
 
     /// Returns this identity with a new certificate, or `None` if renewal is not due.
@@ -160,7 +158,7 @@ impl Identity {
     /// `node` does not match its key.
     pub fn admit(&self, node: NodeId, request_der: &[u8], now: WallTime) -> Result<String, IdentityError> {
         let key = certs::verify_request(request_der)?;
-        if !self.id_matches_key(node, &key.subject_public_key_info()) {
+        if certs::node_id_from_key(&key.subject_public_key_info()) != node {
             return Err(IdentityError::IdKeyMismatch);
         }
         self.issue_for(node, &key, now)
@@ -192,16 +190,6 @@ impl Identity {
     fn issue_for(&self, node: NodeId, key: &impl PublicKeyData, now: WallTime) -> Result<String, IdentityError> {
         let name = NodeName { node, cluster: self.name.cluster };
         Ok(certs::issue(name, key, &issuer(&self.pem.ca, &self.pem.ca_key)?, now)?)
-    }
-
-    /// Returns whether `node` is a valid id for this public key.
-    fn id_matches_key(&self, node: NodeId, public: &[u8]) -> bool {
-        !self.derives_ids_from_keys() || certs::node_id_from_key(public) == node
-    }
-
-    /// Returns whether this cluster requires node ids to be derived from keys.
-    pub fn derives_ids_from_keys(&self) -> bool {
-        certs::public_key(&self.ca).is_ok_and(|key| certs::cluster_id_from_key(&key) == self.name.cluster)
     }
 
     /// Returns this node's id.
@@ -332,16 +320,6 @@ mod tests {
         certs::node_id_from_key(&key.subject_public_key_info())
     }
 
-    /// Creates a cluster whose ids are not derived from keys.
-    fn legacy_identity(node: NodeId) -> Identity {
-        let name = NodeName { node, cluster: ClusterId::from_u128(7) };
-        let (ca_key, key) = (certs::new_key().unwrap(), certs::new_key().unwrap());
-        let ca = certs::new_ca(name.cluster, &ca_key, NOW).unwrap();
-        let cert = certs::issue(name, &key, &issuer(&ca.cert_pem, &ca.key_pem).unwrap(), NOW).unwrap();
-        let pem = PemBundle { ca: ca.cert_pem, ca_key: ca.key_pem, cert, key: key.serialize_pem() };
-        Identity::from_parts(name, NOW, pem).unwrap()
-    }
-
     #[test]
     fn node_id_not_derived_from_key_is_rejected() {
         let first_node = Identity::new_cluster(NOW).unwrap();
@@ -354,24 +332,12 @@ mod tests {
         let name = NodeName { node: first_node.node(), cluster: first_node.cluster() };
         let refused =
             first_node.admit(first_node.node(), &certs::signing_request(name, &key).unwrap(), NOW).unwrap_err();
-        assert!(refused.to_string().contains("upgrade peer"), "{refused}");
+        assert!(refused.to_string().contains("not derived"), "{refused}");
         // A member can sign such a certificate with the CA key, but it does not validate.
         let cert = certs::issue(name, &key, &issuer(&first_node.pem.ca, &first_node.pem.ca_key).unwrap(), NOW).unwrap();
         let pem = PemBundle { cert, key: key.serialize_pem(), ..first_node.pem().clone() };
         let error = Identity::from_parts(name, NOW, pem).unwrap_err();
         assert!(error.to_string().contains("not derived from its key"), "{error}");
-    }
-
-    #[test]
-    fn legacy_cluster_accepts_random_node_ids() {
-        let first_node = legacy_identity(NodeId::from_u128(5));
-        let key = certs::new_key().unwrap();
-        for node in [NodeId::from_u128(9), node_id_for(&key)] {
-            let name = NodeName { node, cluster: first_node.cluster() };
-            let cert = first_node.admit(node, &certs::signing_request(name, &key).unwrap(), NOW).unwrap();
-            let pem = PemBundle { cert, key: key.serialize_pem(), ..first_node.pem().clone() };
-            assert_eq!(Identity::from_parts(name, NOW, pem).unwrap().node(), node);
-        }
     }
 
     #[test]

@@ -106,7 +106,6 @@ impl Lease {
             last_accepted,
             promised_higher,
             // Only selects between the compact and the full form of a proposal.
-            unanswered_renewals: _,
             renew_at,
             resend_at,
         } = leading;

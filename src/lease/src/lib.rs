@@ -138,17 +138,10 @@ pub struct DurableState {
     /// The highest ballot that other voters reported during recovery. This voter promises and
     /// accepts no lower ballot.
     ///
-    /// It is separate from `promised`, which also identifies the node that may have a grant. It is
-    /// stored under its own disk key.
-    #[serde(skip, default = "zero_term")]
+    /// It is separate from `promised`, which also identifies the node that may have a grant.
     pub promise_floor: Term,
     /// True if the disk is known to be restored from a snapshot and recovery has not completed yet.
-    #[serde(skip)]
     pub restored: bool,
-}
-
-fn zero_term() -> Term {
-    Term::ZERO
 }
 
 impl DurableState {
@@ -435,7 +428,7 @@ impl Lease {
                 let id = VoterSetId { epoch, term: Term { round, node: from }, version };
                 self.on_renew(from, seq, id, now);
             }
-            LeaseMessage::Renewed { round, seq } => self.on_renewed(from, round, seq, now),
+            LeaseMessage::Renewed { round, seq } => self.on_accepted(from, Term { round, node: self.me }, seq, now),
             LeaseMessage::Release { ballot } => self.on_release(from, ballot, now),
             LeaseMessage::Promise { ballot } => self.on_promise(from, ballot, now),
             LeaseMessage::Accepted { ballot, seq } => self.on_accepted(from, ballot, seq, now),

@@ -18,11 +18,6 @@ use peer_model::wire::message::LeaseMessage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// After this many consecutive unanswered compact renewals, a voter receives full proposals. It may
-/// be running an older version that does not support the compact form.
-const MAX_UNANSWERED_RENEWALS: u32 = 3;
-/// Such a voter still receives one compact renewal in this many, in case it was upgraded.
-const RETRY_COMPACT_EVERY: u64 = 64;
 /// The maximum number of proposals in flight. It is reached only if responses take this many
 /// renewal intervals.
 const MAX_PROPOSALS_IN_FLIGHT: usize = 8;
@@ -82,8 +77,6 @@ pub(super) struct Leading {
     pub last_accepted: BTreeMap<NodeId, MonoTime>,
     /// The nodes that have promised a higher ballot. They refuse every proposal of this term.
     pub promised_higher: BTreeSet<NodeId>,
-    /// The number of compact renewals sent to each voter since it last answered one.
-    pub unanswered_renewals: BTreeMap<NodeId, u32>,
     /// When to send the next proposal.
     pub renew_at: MonoTime,
     /// When to resend the latest proposal to the voters that have not accepted it.
@@ -340,7 +333,6 @@ impl Lease {
             no_change_before: now,
             last_accepted: BTreeMap::new(),
             promised_higher: BTreeSet::new(),
-            unanswered_renewals: BTreeMap::new(),
             renew_at: now,
             resend_at: None,
         }));
@@ -477,20 +469,13 @@ impl Lease {
         let Role::Leading(leading) = &self.role else { return false };
         let id = self.durable.voter_set.id;
         let is_committed = leading.committed == Some(id) && id.term == leading.ballot;
-        let supports_compact =
-            leading.unanswered_renewals.get(&voter).is_none_or(|count| *count < MAX_UNANSWERED_RENEWALS);
-        let supports_compact = supports_compact || leading.seq.is_multiple_of(RETRY_COMPACT_EVERY);
-        voter != self.me && is_committed && supports_compact && self.jitter_rng.0.is_some()
+        voter != self.me && is_committed && self.jitter_rng.0.is_some()
     }
 
     fn send_renewal(&mut self, to: Vec<NodeId>) {
         let VoterSetId { epoch, term: Term { round, .. }, version } = self.durable.voter_set.id;
         let Some(leading) = self.leading() else { return };
         let seq = leading.seq;
-        for to in &to {
-            let unanswered_renewals = leading.unanswered_renewals.entry(*to).or_default();
-            *unanswered_renewals = unanswered_renewals.saturating_add(1);
-        }
         self.save(false);
         to.into_iter().for_each(|to| self.send(to, LeaseMessage::Renew { round, seq, epoch, version }));
     }
@@ -517,13 +502,6 @@ impl Lease {
             let voter_set = self.durable.voter_set.clone();
             self.send(to, LeaseMessage::Propose { ballot, seq, voter_set });
         }
-    }
-
-    pub(super) fn on_renewed(&mut self, from: NodeId, round: u64, seq: u64, now: MonoTime) {
-        if let Some(leading) = self.leading() {
-            leading.unanswered_renewals.remove(&from);
-        }
-        self.on_accepted(from, Term { round, node: self.me }, seq, now);
     }
 
     pub(super) fn on_accepted(&mut self, from: NodeId, ballot: Term, seq: u64, now: MonoTime) {

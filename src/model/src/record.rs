@@ -78,8 +78,7 @@ impl RevisionId {
     /// Returns the revision's number within its service. Numbers start at 1 and do not change when
     /// other revisions are removed.
     ///
-    /// Two revisions that different nodes accepted concurrently can have the same number. Revisions
-    /// written by early agent versions have an arbitrary number, often 0.
+    /// Two revisions that different nodes accepted concurrently can have the same number.
     pub fn number(self) -> u16 {
         self.hlc.counter()
     }
@@ -205,9 +204,8 @@ pub struct Record {
     pub value: Option<Value>,
     /// Orders this version among the other versions of the key.
     pub stamp: Stamp,
-    /// Sequence number assigned by `stamp.author`. The upper 32 bits are the author's generation,
-    /// which is 0 for early agent versions. The lower 32 bits count the writes of that generation,
-    /// from 1 and without gaps.
+    /// Sequence number assigned by `stamp.author`. The upper 32 bits are the author's generation.
+    /// The lower 32 bits count the writes of that generation, from 1 and without gaps.
     pub seq: u64,
     /// The operators' writes that led to this version. If it is not empty, the record is either a
     /// proposal or a confirmed version.

@@ -55,8 +55,7 @@ pub struct Revision {
     pub service_public_id: PublicId,
     /// The revision's id.
     pub id: RevisionId,
-    /// Docker's `ServiceSpec` as JSON. Read it through [`crate::spec::CanonicalSpec`], because
-    /// earlier versions stored the client's spelling.
+    /// Docker's `ServiceSpec` as JSON.
     pub spec_json: String,
     /// The request's `X-Registry-Auth` header (base64 JSON), used to pull the image. It can be
     /// refreshed without a new revision. It is never displayed or logged.

@@ -202,8 +202,7 @@ pub struct TaskStatus {
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
-/// likely because the machine went down. It is a prefix and not a field because older agents must
-/// be able to decode the record.
+/// likely because the machine went down.
 pub const ERROR_STOPPED_WHILE_OFFLINE: &str = "container stopped while the engine or the agent was away";
 /// Error prefix for an at-most-once task that stopped itself because it lost contact with the
 /// leader.

@@ -95,7 +95,7 @@ impl Store {
             return;
         }
         let scope = Scope::Buckets { bucket_count: bucket_count as u16, indexes };
-        let versions = self.versions.in_scope(&scope, &VersionVector::new());
+        let versions = self.versions.in_scope(&scope);
         self.send(from, Message::DeltaRequest { nonce: 0, scope, versions, is_reverse: false });
     }
 
@@ -121,7 +121,7 @@ impl Store {
             && !self.is_receiving_delta(now)
             && versions.iter().any(|(log, number)| self.versions.get(*log) < *number)
         {
-            self.send_reverse_request(from, 0, scope, versions);
+            self.send_reverse_request(from, scope, versions);
         }
     }
 
@@ -134,18 +134,13 @@ impl Store {
 
     /// Sends a reverse request for the scope of a received request. `listed` is the version vector
     /// of that request.
-    fn send_reverse_request(&mut self, to: NodeId, nonce: u64, scope: Scope, listed: &VersionVector) {
-        let mut versions = self.versions.in_scope(&scope, listed);
-        if scope == Scope::Listed {
-            for log in listed.keys() {
-                versions.entry(*log).or_insert(0);
-            }
-        }
+    fn send_reverse_request(&mut self, to: NodeId, scope: Scope, listed: &VersionVector) {
+        let mut versions = self.versions.in_scope(&scope);
         // For emptied logs, request only the records after the last one that this node had.
         for log in listed.keys().filter(|log| self.versions.get(**log) < self.versions.highest_ever(**log)) {
             versions.insert(*log, self.versions.highest_ever(*log));
         }
-        self.send(to, Message::DeltaRequest { nonce, scope, versions, is_reverse: true });
+        self.send(to, Message::DeltaRequest { nonce: 0, scope, versions, is_reverse: true });
     }
 
     /// Handles [`Message::TombstonesCollected`]. The tombstones are only marked here.
@@ -274,7 +269,7 @@ impl Store {
         let mut up_to = VersionVector::new();
         let mut bytes = 0;
         let mut has_more = false;
-        'logs: for (log, last) in self.versions.in_scope(&scope, peer_versions) {
+        'logs: for (log, last) in self.versions.in_scope(&scope) {
             let known = peer_versions.get(&log).copied().unwrap_or(0);
             // A later page lists the base of every log, so that it cannot be mistaken for a first
             // page.

@@ -131,7 +131,7 @@ impl Store {
         partial.pages += 1;
         partial.last_page_at = now;
         if partial.pages < MAX_DELTA_PAGES {
-            partial.received = self.versions.in_scope(&partial.combined.scope, &partial.combined.up_to);
+            partial.received = self.versions.in_scope(&partial.combined.scope);
             for (log, up_to) in &partial.combined.up_to {
                 let received = partial.received.entry(*log).or_insert(0);
                 *received = (*received).max(*up_to);

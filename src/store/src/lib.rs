@@ -246,9 +246,8 @@ impl Store {
                 store.versions.set(log, number);
             }
         }
-        // Generation 0 is reserved for early agent versions.
         let mut generation = (generation ^ (generation >> 32)) as u32;
-        while generation == 0 || store.previous_generations.contains_key(&generation) {
+        while store.previous_generations.contains_key(&generation) {
             generation = generation.wrapping_add(1);
         }
         if is_injected(Bug::ReusesLogAfterRestart) {
@@ -611,7 +610,7 @@ impl Store {
     fn next_seq(&mut self) -> u64 {
         if self.own_number == u32::MAX {
             // The numbers of this log are exhausted, so start a new log.
-            self.own_log.generation = self.own_log.generation.wrapping_add(1).max(1);
+            self.own_log.generation = self.own_log.generation.wrapping_add(1);
             self.own_number = 0;
         }
         self.own_number += 1;

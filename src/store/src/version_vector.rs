@@ -89,11 +89,10 @@ impl VersionTracker {
         buckets
     }
 
-    /// Returns the entries within `scope`. For [`Scope::Listed`], these are the logs in `listed`.
-    pub fn in_scope(&self, scope: &Scope, listed: &VersionVector) -> VersionVector {
+    /// Returns the entries within `scope`.
+    pub fn in_scope(&self, scope: &Scope) -> VersionVector {
         match scope {
             Scope::All => self.logs.clone(),
-            Scope::Listed => listed.keys().filter_map(|log| Some((*log, *self.logs.get(log)?))).collect(),
             Scope::Buckets { bucket_count, indexes } => {
                 let indexes: BTreeSet<u16> = indexes.iter().copied().collect();
                 let is_selected =
@@ -157,7 +156,7 @@ mod tests {
             let differ: Vec<usize> = (0..8).filter(|n| local_buckets[*n] != other_buckets[*n]).collect();
             prop_assert_eq!(differ, vec![bucket_index(log(7), 8)]);
             let scope = Scope::Buckets { bucket_count: 8, indexes: vec![bucket_index(log(7), 8) as u16] };
-            prop_assert!(other.in_scope(&scope, &VersionVector::new()).contains_key(&log(7)));
+            prop_assert!(other.in_scope(&scope).contains_key(&log(7)));
         }
     }
 }

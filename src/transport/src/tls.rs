@@ -149,12 +149,11 @@ fn roots(ca: &CertificateDer<'static>) -> Result<RootCertStore, rustls::Error> {
 #[derive(Debug)]
 struct MemberPolicy {
     local_name: NodeName,
-    ids_derive_from_keys: bool,
 }
 
 impl MemberPolicy {
     fn new(identity: &Identity) -> Self {
-        Self { local_name: identity.name(), ids_derive_from_keys: identity.derives_ids_from_keys() }
+        Self { local_name: identity.name() }
     }
 
     fn check(&self, cert: &CertificateDer<'_>) -> Result<NodeName, rustls::Error> {
@@ -166,7 +165,7 @@ impl MemberPolicy {
             return Err(CertificateError::UnknownIssuer.into());
         }
         let key = certs::public_key(cert).map_err(|_| CertificateError::BadEncoding)?;
-        if self.ids_derive_from_keys && certs::node_id_from_key(&key) != name.node {
+        if certs::node_id_from_key(&key) != name.node {
             return Err(rustls::Error::General(format!("{ID_KEY_MISMATCH}: {}", name.node)));
         }
         Ok(name)

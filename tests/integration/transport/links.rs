@@ -258,12 +258,13 @@ async fn node_of_other_cluster_is_rejected_by_both_sides() {
 #[tokio::test]
 async fn certificate_from_forged_ca_is_rejected() {
     let (mut a, member) = pair();
-    // The node id and the cluster id are correct, but the CA is different.
-    let name = member.identity.name();
+    // The node id matches the key and the cluster id is correct, but the CA is different.
+    let key = certs::new_key().unwrap();
+    let node = certs::node_id_from_key(&rcgen::PublicKeyData::subject_public_key_info(&key));
+    let name = NodeName { node, cluster: member.identity.cluster() };
     let ca = certs::new_ca(name.cluster, &certs::new_key().unwrap(), wall()).unwrap();
     let forger = Identity::new_cluster(wall()).unwrap();
     let pem = PemBundle { ca: ca.cert_pem, ca_key: ca.key_pem, ..forger.pem().clone() };
-    let key = certs::new_key().unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&pem.ca, rcgen::KeyPair::from_pem(&pem.ca_key).unwrap()).unwrap();
     let cert = certs::issue(name, &key, &issuer, wall()).unwrap();
     let forged = Identity::from_parts(name, wall(), PemBundle { cert, key: key.serialize_pem(), ..pem }).unwrap();
@@ -444,7 +445,7 @@ async fn malformed_packets_and_hellos_do_not_affect_other_links() {
         socket.send_to(&initial, a.addr).unwrap();
     }
     let rogue = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER);
-    for hello in [&b""[..], b"garbage", &[0xb2, 2], &[0xb2, 9, 7], &[0; 5_000]] {
+    for hello in [&b""[..], b"garbage", &[0xb2, peer_model::wire::codec::VERSION], &[0xb2, 9, 7], &[0; 5_000]] {
         let conn = rogue.connect(&a).await.unwrap();
         let mut stream = conn.open_uni().await.unwrap();
         let _ = stream.write_all(hello).await;

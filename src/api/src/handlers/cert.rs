@@ -60,7 +60,7 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
 }
 
 /// Revokes all existing certificates of a client. Certificates issued later are valid. With
-/// `force`, also accepts a name that was never recorded, because older agents did not record names.
+/// `force`, also accepts a name whose record was lost or has not reached this node.
 pub async fn revoke(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     let (name, force) = (validate_name(name)?, call.query.flag("force"));
     let (_, warnings) = update_client(api, &name, |existing| match existing {

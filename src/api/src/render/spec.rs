@@ -7,7 +7,7 @@ use serde_json::json;
 /// Renders a stored spec in canonical form. `insert_defaults` adds Swarm's default values. Specs are
 /// validated on write, so invalid text is simply treated as an empty object.
 pub fn spec(text: &str, insert_defaults: bool) -> RawObject {
-    let Ok(mut spec) = CanonicalSpec::from_stored(text) else { return RawObject::default() };
+    let Ok(mut spec) = CanonicalSpec::parse(text) else { return RawObject::default() };
     if insert_defaults {
         spec.insert_defaults();
     }

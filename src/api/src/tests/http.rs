@@ -227,8 +227,7 @@ async fn service_update_requires_current_version() {
     let server = Server::start(None).await;
     let view = views::service("web", 2);
     let path = format!("/services/web/update?registryAuthFrom=spec&version={}", view.index.0);
-    let spec =
-        peer_model::spec::CanonicalSpec::from_stored(&views::spec_json("web", 4, "greeter:2")).unwrap().to_string();
+    let spec = peer_model::spec::CanonicalSpec::parse(&views::spec_json("web", 4, "greeter:2")).unwrap().to_string();
     let response = server.call("POST", &path, spec.clone()).await;
     assert_eq!((response.status, response.json()), (StatusCode::OK, json!({ "Warnings": null })));
     let id = view.service.id;

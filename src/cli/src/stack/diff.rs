@@ -179,7 +179,7 @@ mod tests {
     fn swarm_form_of_a_spec_equals_the_submitted_form() {
         let secret = |target: &str| json!({ "SecretName": "s", "File": { "Name": target } });
         let submitted = json!({
-            "Mode": { "Replicated": {} }, "UpdateConfig": { "Parallelism": 1, "Delay": 0, "FailureAction": "Pause" },
+            "Mode": { "Replicated": {} }, "UpdateConfig": { "Parallelism": 1, "Delay": 0, "FailureAction": "pause" },
             "EndpointSpec": { "Ports": [{ "TargetPort": 2 }, { "TargetPort": 1, "Protocol": "UDP" }] },
             "TaskTemplate": { "RestartPolicy": {}, "ContainerSpec": {
                 "Secrets": [secret("a"), secret("b")],

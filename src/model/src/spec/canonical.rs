@@ -38,10 +38,9 @@ impl CanonicalSpec {
         Converter::default().run(json)
     }
 
-    /// Converts a stored spec. Earlier versions stored the client's text, and accepted every keyword
-    /// in any case and with `_` for `-`.
-    pub fn from_stored(json: &str) -> Result<Self, SpecError> {
-        Converter { is_stored: true, ..Converter::default() }.run(json).map(|(spec, _)| spec)
+    /// Like [`CanonicalSpec::from_request`], without the warnings.
+    pub fn parse(json: &str) -> Result<Self, SpecError> {
+        Self::from_request(json).map(|(spec, _)| spec)
     }
 
     /// Sets the name to the result of `generate` if the spec has none.
@@ -161,7 +160,6 @@ fn is_empty(value: &Value) -> bool {
 /// Converts JSON according to the schema.
 #[derive(Default)]
 struct Converter {
-    is_stored: bool,
     /// The JSON path of the current value.
     path: String,
     warnings: Vec<Warning>,
@@ -293,7 +291,7 @@ impl Converter {
         matching: Matching,
     ) -> Result<&'static str, SpecError> {
         let normalized = match matching {
-            Matching::Exact(_) if !self.is_stored => text.to_owned(),
+            Matching::Exact(_) => text.to_owned(),
             _ => text.to_ascii_lowercase().replace('_', "-"),
         };
         if let Some(choice) = choices.iter().find(|choice| text.is_empty() || **choice == normalized) {
@@ -468,7 +466,7 @@ mod tests {
     #[test]
     fn repeated_key_merges_objects_and_overrides_other_values() {
         let text = r#"{"name":"a","Name":"b","NAME":null,"Mode":{"ReplicatedJob":{"MaxConcurrent":2}},"mode":{"replicatedjob":{}},"UpdateConfig":{},"updateconfig":null}"#;
-        let spec = CanonicalSpec::from_stored(text).unwrap().0;
+        let spec = CanonicalSpec::parse(text).unwrap().0;
         assert_eq!((&spec["Name"], spec.get("UpdateConfig")), (&json!("b"), None));
         assert_eq!(spec["Mode"], json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 2}}));
     }
@@ -491,11 +489,10 @@ mod tests {
     }
 
     #[test]
-    fn keyword_in_other_case_is_refused_but_loads_when_stored() {
+    fn keyword_in_other_case_is_refused() {
         let text = r#"{"UpdateConfig":{"Order":"START_FIRST"}}"#;
         let swarm = (SwarmError::Conversion, "unrecognized update order START_FIRST".to_owned());
         assert_eq!(CanonicalSpec::from_request(text).unwrap_err().swarm, Some(swarm));
-        assert_eq!(CanonicalSpec::from_stored(text).unwrap().0["UpdateConfig"]["Order"], "start-first");
     }
 
     #[test]
@@ -504,7 +501,7 @@ mod tests {
         for text in
             [minimal, MIXED_CASE, include_str!("testdata/create.json"), include_str!("testdata/update-options.json")]
         {
-            let mut spec = CanonicalSpec::from_stored(text).unwrap();
+            let mut spec = CanonicalSpec::parse(text).unwrap();
             for _ in 0..2 {
                 let returned = spec.to_string();
                 assert_eq!(canonical(&returned), (returned.clone(), Vec::new()));

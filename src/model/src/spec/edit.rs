@@ -43,7 +43,7 @@ pub fn with_replaced_file_refs(
 }
 
 fn edit(spec_json: &str, change: impl FnOnce(&mut Value)) -> String {
-    let Ok(mut spec) = CanonicalSpec::from_stored(spec_json) else { return spec_json.to_owned() };
+    let Ok(mut spec) = CanonicalSpec::parse(spec_json) else { return spec_json.to_owned() };
     change(&mut spec.0);
     spec.to_string()
 }
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn edits_keep_other_fields() {
         let rich = include_str!("testdata/create-rich.json");
-        let mut expected = CanonicalSpec::from_stored(rich).unwrap();
+        let mut expected = CanonicalSpec::parse(rich).unwrap();
         expected.0["TaskTemplate"]["ContainerSpec"]["Image"] = json!("y");
         assert_eq!(with_image(rich, "y"), expected.to_string());
         assert_eq!(with_image("nonsense", "y"), "nonsense");

@@ -38,7 +38,7 @@ pub fn parse(json: &str) -> Result<ServiceSpec, SpecError> {
 /// Like [`parse()`], and also returns a warning for each setting that has no effect or that
 /// prevents the tasks from running.
 pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecError> {
-    let canonical = CanonicalSpec::from_stored(json)?;
+    let canonical = CanonicalSpec::parse(json)?;
     let (root, mut findings) = (JsonCursor::root(&canonical.0), Findings::default());
     size::check_lists(&root)?;
     let template_steps = size::check_templates(&root)?;

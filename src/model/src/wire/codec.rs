@@ -8,7 +8,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Format byte, the first byte of every encoded value.
 const FORMAT_BINCODE2: u8 = 0xb2;
 /// Version of the encoded types. Increase it when older nodes could misread the new encoding.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 /// Initial buffer size. Most encoded values fit in it.
 const INITIAL_BUFFER_BYTES: usize = 192;
 
@@ -122,16 +122,16 @@ mod tests {
         assert_eq!(decode::<u32>(&long, 100), Err(CodecError::Trailing(1)));
     }
 
-    /// The encoding must stay identical to what earlier builds wrote with bincode 2.
+    /// A change of these bytes requires a new [`VERSION`].
     #[test]
-    fn encoding_matches_earlier_builds() {
+    fn encoding_matches_golden_bytes() {
         let id = |n: u128| crate::ids::NodeId::from_u128(n);
         let request = Message::RoutesAppliedRequest { author: id(0x0102), seq: 300 };
-        assert_eq!(encode(&request), [&[0xb2, VERSION, 7][..], &[0; 14], &[1, 2, 251, 0x2c, 1]].concat());
+        assert_eq!(encode(&request), [&[0xb2, VERSION, 4][..], &[0; 14], &[1, 2, 251, 0x2c, 1]].concat());
         let compare = Message::CompareHash { hash: 0x0102_0304_0506_0708 };
-        assert_eq!(encode(&compare), [0xb2, VERSION, 10, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(encode(&compare), [0xb2, VERSION, 7, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
         let buckets = Message::MemberHashes { buckets: vec![1, 250, 251, 65_536] };
-        assert_eq!(encode(&buckets), [0xb2, VERSION, 16, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
+        assert_eq!(encode(&buckets), [0xb2, VERSION, 13, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
         let mixed = (Some("é"), -3i64, true, None::<u8>, i64::MIN);
         let min = [253, 255, 255, 255, 255, 255, 255, 255, 255];
         assert_eq!(encode(&mixed), [&[0xb2, VERSION, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat());
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn decode_rejects_huge_declared_length() {
-        let huge_length = [0xb2, VERSION, 5, 253, 0, 0, 0, 0, 1, 0, 0, 0];
+        let huge_length = [0xb2, VERSION, 3, 253, 0, 0, 0, 0, 1, 0, 0, 0];
         assert!(matches!(decode::<Message>(&huge_length, 100), Err(CodecError::Malformed(_))));
         let text = [0xb2, VERSION, 252, 0, 0, 0, 1];
         assert!(matches!(decode::<String>(&text, 100), Err(CodecError::Malformed(_))));

@@ -16,19 +16,11 @@ use std::net::SocketAddr;
 /// missing.
 pub type VersionVector = BTreeMap<LogId, u32>;
 
-/// The version vector of early agent versions, which had one log for each author and no
-/// generations.
-pub type LegacyVersionVector = BTreeMap<NodeId, u64>;
-
 /// The logs that an anti-entropy request or response covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
     /// All logs.
     All,
-    /// Only the logs in the accompanying version vector. Agents no longer request this scope,
-    /// because a record that is missing from one log may have been superseded by a record in
-    /// another log.
-    Listed,
     /// The logs that hash into the given buckets.
     Buckets {
         /// Total number of buckets.
@@ -64,38 +56,10 @@ pub enum Message {
         permanent: bool,
     },
 
-    /// Delta request of early agent versions. It is ignored, and exists only to keep the positions
-    /// of the other variants.
-    LegacyDeltaRequest {
-        /// Request id.
-        nonce: u64,
-        /// The sender's version vector.
-        versions: LegacyVersionVector,
-        /// True if a request from the receiver triggered this request.
-        is_reverse: bool,
-    },
-    /// Delta of early agent versions. It is ignored.
-    LegacyDelta {
-        /// Id of the request.
-        nonce: u64,
-        /// Versions at which the delta starts.
-        base: LegacyVersionVector,
-        /// The records.
-        records: Vec<Record>,
-        /// Versions at which the delta ends.
-        up_to: LegacyVersionVector,
-        /// True if more pages follow.
-        has_more: bool,
-    },
     /// New records, sent as soon as they are written.
     Push {
         /// The records. Their numbers are contiguous within each log.
         records: Vec<Record>,
-    },
-    /// Push acknowledgement of early agent versions. It is ignored.
-    LegacyPushAck {
-        /// The sender's version vector.
-        versions: LegacyVersionVector,
     },
     /// Requests a `RoutesApplied` response once the receiver has all of `author`'s writes up to
     /// `seq` and has updated its routes accordingly.
@@ -273,10 +237,10 @@ pub struct PermitRequest {
 /// Returns the traffic category of an encoded message, for metrics. It reads only the variant tag.
 pub fn traffic_category(bytes: &[u8]) -> &'static str {
     match bytes.get(2) {
-        Some(0..=2 | 16 | 17) => "membership",
-        Some(3..=6 | 10..=15 | 18 | 19 | 22 | 23) => "records",
-        Some(7 | 8) => "routing",
-        Some(9 | 20 | 21 | 24 | 25) => "lease",
+        Some(0..=2 | 13 | 14) => "membership",
+        Some(3 | 7..=12 | 15 | 16 | 19 | 20) => "records",
+        Some(4 | 5) => "routing",
+        Some(6 | 17 | 18 | 21 | 22) => "lease",
         _ => "other",
     }
 }

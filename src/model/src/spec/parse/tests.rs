@@ -436,7 +436,7 @@ fn invalid_value_error_names_its_field() {
 fn dnsrr_endpoint_rejects_ingress_port() {
     let text = spec_with("EndpointSpec", json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80}]}));
     assert_eq!(parse(&text).unwrap_err().field, "EndpointSpec.Ports[0].PublishMode");
-    parse_valid("EndpointSpec", json!({"Mode": "DNSRR", "Ports": [{"TargetPort": 80, "PublishMode": "host"}]}));
+    parse_valid("EndpointSpec", json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80, "PublishMode": "host"}]}));
 }
 
 #[test]
