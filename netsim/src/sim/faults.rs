@@ -410,7 +410,7 @@ pub fn power_off_stranded_node(ctx: &mut Context, cluster: &mut Cluster) {
         node.was_restored
             && others.peek().is_some()
             && others.all(|other| {
-                other.banned.contains_key(&node.id) && core.inspect().member_generation(other.id).is_none()
+                other.banned.contains_key(&node.id) && core.inspect().membership().member_generation(other.id).is_none()
             })
     };
     let Some((n, _)) = cluster.nodes.running_cores().find(is_stranded) else { return };
@@ -439,7 +439,7 @@ fn cannot_recover_promises(cluster: &Cluster, node: usize) -> bool {
 /// confirmed in time (seed 30368, profile rewind, 600 s).
 fn quorum_survives_without(cluster: &Cluster, node: usize, dead: &[usize]) -> bool {
     let on_disk = |n: &Node| n.disk.image().lease().map(|lease| lease.voter_set);
-    let in_use = |n: &Node| n.core.as_ref().map(|c| c.inspect().voter_set().clone());
+    let in_use = |n: &Node| n.core.as_ref().map(|c| c.inspect().lease().voter_set().clone());
     let known: Vec<VoterSet> = cluster.nodes.iter().flat_map(|n| [on_disk(n), in_use(n)]).flatten().collect();
     let latest = known.iter().map(|set| set.id).max();
     let is_relevant = |set: &&VoterSet| Some(set.id) == latest || set.voters.contains(&cluster.nodes[node].id);
@@ -448,7 +448,7 @@ fn quorum_survives_without(cluster: &Cluster, node: usize, dead: &[usize]) -> bo
         // A node with a restored disk cannot vote until it has recovered its promises.
         .filter(|n| {
             !cluster.nodes[*n].starts_from_snapshot
-                && cluster.nodes[*n].core.as_ref().is_none_or(|c| !c.inspect().is_recovering())
+                && cluster.nodes[*n].core.as_ref().is_none_or(|c| !c.inspect().lease().is_recovering())
         })
         // A node whose writes are rejected will be replaced. A removed node is already banned
         // by others (seed 234, profile one).

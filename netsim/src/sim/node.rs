@@ -130,7 +130,7 @@ impl Node {
 
     /// Returns the term in which the node holds the lease according to its own clock.
     pub fn held_term(&self, now: u64) -> Option<Term> {
-        self.core.as_ref()?.inspect().held_term(self.clock.now(now).mono)
+        self.core.as_ref()?.inspect().lease().held_term(self.clock.now(now).mono)
     }
 
     /// Returns the engine, and the parts of the machine that the engine reads.

@@ -162,14 +162,21 @@ pub fn recreate_missing_network(ctx: &mut Context, cluster: &mut Cluster) {
 ///   lost too.
 fn is_removal_unsafe(cluster: &Cluster, node: usize) -> bool {
     let Some(core) = cluster.nodes[node].core.as_ref() else { return false };
-    let appears_up =
-        |id: &NodeId| core.inspect().member_generation(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect);
-    let is_behind =
-        cluster.nodes.running_cores().any(|(_, other)| other.inspect().voter_set().id > core.inspect().voter_set().id);
+    let appears_up = |id: &NodeId| {
+        core.inspect().membership().member_generation(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect)
+    };
+    let is_behind = cluster
+        .nodes
+        .running_cores()
+        .any(|(_, other)| other.inspect().lease().voter_set().id > core.inspect().lease().voter_set().id);
     let replacement_due = cluster.nodes.iter().any(|node| node.writes_rejected);
     is_behind
         || replacement_due
-        || cluster.nodes.replaced.iter().any(|id| core.inspect().voter_set().voters.contains(id) && appears_up(id))
+        || cluster
+            .nodes
+            .replaced
+            .iter()
+            .any(|id| core.inspect().lease().voter_set().voters.contains(id) && appears_up(id))
 }
 
 fn submit(ctx: &mut Context, cluster: &mut Cluster, node: usize, op: usize, request: Request, key: Key) {

@@ -60,7 +60,7 @@ async fn lease_is_renewed_while_queries_are_always_waiting() {
             assert!(Instant::now() < deadline, "the lease was not renewed");
             let slow_query = |core: &Core| {
                 std::thread::sleep(Duration::from_millis(5));
-                core.inspect().held_lease(peer_model::time::MonoTime(0)).map(|(_, expires_at)| expires_at)
+                core.inspect().lease().held_until(peer_model::time::MonoTime(0)).map(|(_, expires_at)| expires_at)
             };
             expiry_times.extend(agent.handle.query(slow_query).await.unwrap());
         }

@@ -8,7 +8,7 @@ use crate::leader::Leader;
 use crate::local::{LocalDescription, LocalTasks, PermitClient};
 use crate::outbox::Outbox;
 use crate::planning::ProvisionalReplicas;
-use crate::replication::Replication;
+use crate::replication::{AntiEntropy, Pusher};
 use crate::requests::PendingWrites;
 use crate::routing::{Deregistrations, Routes};
 use crate::shutdown::Shutdown;
@@ -89,7 +89,8 @@ impl Core {
             },
             outbox: Outbox::default(),
             rng: ChaCha8Rng::seed_from_u64(seed),
-            replication: Replication::new(now.mono),
+            pusher: Pusher::default(),
+            anti_entropy: AntiEntropy::new(now.mono),
             pending_writes: PendingWrites::default(),
             leader: Leader::new(timing.rebalance_delay, timing.tombstone_retention),
             provisional: ProvisionalReplicas::default(),
@@ -124,11 +125,9 @@ impl Core {
     ) {
         let me = self.cluster.me();
         let mut writes = Vec::new();
-        if first_boot.is_some() {
-            writes.push(disk::put(disk::LEASE, &durable));
-        }
         let mut seeds = members;
         if let Some(first_boot) = first_boot {
+            writes.push(disk::put(disk::LEASE, &durable));
             if let Some(members) = first_boot.members {
                 writes.push(disk::put(disk::MEMBERS, &members));
                 seeds = members;
@@ -147,18 +146,19 @@ impl Core {
         }
         // The initial state is written atomically. A partial write could lose the join secret,
         // which no other node has yet.
-        let mut other_outputs = Vec::new();
         while let Some(output) = self.cluster.store.poll_output() {
-            match output {
-                peer_store::Output::Persist(store_writes) => writes.extend(store_writes),
-                other => other_outputs.push(other),
+            if let peer_store::Output::Persist(store_writes) = output {
+                writes.extend(store_writes);
             }
         }
         self.cluster.members.persist_generation(generation, writes, &mut self.outbox);
-        other_outputs.into_iter().for_each(|output| self.on_store(output, now));
         // The local tasks' networks depend on the description.
         self.description.write(&mut self.cluster.store, now);
-        self.load_records(now);
+        // To the other components, every record is new. This includes the tombstone of a task that
+        // may still have a container here.
+        let keys: Vec<Key> = self.cluster.store.records().map(|record| record.key.clone()).collect();
+        keys.into_iter().for_each(|key| self.on_record_changed(key, now));
+        self.local.assign_changed(&self.cluster.store, &self.cluster.specs, now);
         for (task, until) in permits {
             self.local.worker.restore_permit(task, MonoTime(until), now);
         }
@@ -166,30 +166,6 @@ impl Core {
         // The data plane starts with an empty route table and reports when it has applied it.
         self.outbox.push_now(Effect::Publish { version: 0, table: Arc::default() });
         self.run_to_fixpoint(now);
-    }
-
-    /// Initializes the components from the records that earlier generations persisted.
-    fn load_records(&mut self, now: Now) {
-        for node in self.cluster.store.nodes() {
-            self.check_removal(node, now);
-            self.routes.node_records_changed(node);
-        }
-        self.remove_listed_nodes(now);
-        self.cluster.learn_voter_set(now.mono);
-        let ClusterState { store, specs, lease, .. } = &mut self.cluster;
-        if let Some(term) = store.records().map(|r| r.stamp.term).max() {
-            lease.observe_term(term, now.mono);
-        }
-        for (service, revision) in store.all_revisions() {
-            specs.load(service, revision, store, &mut self.outbox);
-        }
-        for task in store.tasks() {
-            self.routes.task_changed(task.id, store);
-        }
-        for service in store.services() {
-            self.routes.service_changed(service.id);
-        }
-        self.local.restore(store, specs, &mut self.outbox, now);
     }
 }
 

@@ -2,16 +2,15 @@
 
 use crate::routing::MAX_PENDING_CONFIRMATIONS;
 use crate::{Core, disk};
-use peer_membership::Member;
+use peer_lease::Lease;
+use peer_membership::Membership;
 use peer_model::ids::NodeId;
 use peer_model::limits;
-use peer_model::node::{Liveness, NodeDescription};
 use peer_model::record::{Key, LogId, Record, RevisionId, Term};
 use peer_model::spec::ServiceSpec;
 use peer_model::time::{MonoTime, Now};
-use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
-use peer_model::wire::message::{LeaseMessage, Message, VersionVector};
+use peer_model::wire::message::{LeaseMessage, Message, VersionVector, traffic_category};
 use peer_store::Store;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -29,20 +28,14 @@ impl<'a> Inspector<'a> {
         &self.core.cluster.store
     }
 
-    /// Returns the term in which this node holds the lease at `now`, by its own clock.
-    pub fn held_term(self, now: MonoTime) -> Option<Term> {
-        self.core.cluster.lease.held_term(now)
+    /// Returns this node's part in the election of a leader.
+    pub fn lease(self) -> &'a Lease {
+        &self.core.cluster.lease
     }
 
-    /// Returns the term in which this node holds the lease, and when the lease expires unless it is
-    /// renewed.
-    pub fn held_lease(self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        self.core.cluster.lease.held_until(now)
-    }
-
-    /// Returns true if this node is still recovering its promises and does not vote yet.
-    pub fn is_recovering(self) -> bool {
-        self.core.cluster.lease.is_recovering()
+    /// Returns the failure detector.
+    pub fn membership(self) -> &'a Membership {
+        &self.core.cluster.members.detector
     }
 
     /// Returns true if this node holds the lease and has caught up with a majority of the voters,
@@ -55,56 +48,6 @@ impl<'a> Inspector<'a> {
     /// changed.
     pub fn has_planned(self, now: MonoTime) -> bool {
         self.is_active_leader(now) && !self.core.leader.has_pending_plan(now)
-    }
-
-    /// Returns this node's current voter set.
-    pub fn voter_set(self) -> &'a VoterSet {
-        self.core.cluster.lease.voter_set()
-    }
-
-    /// Returns the other members in the membership table.
-    pub fn members(self) -> impl Iterator<Item = Member> {
-        self.core.cluster.members.detector.members()
-    }
-
-    /// Returns this node's generation number.
-    pub fn generation(self) -> u64 {
-        self.core.cluster.members.detector.generation()
-    }
-
-    /// Returns a member's latest known generation number and its liveness.
-    pub fn member_generation(self, node: NodeId) -> Option<(u64, Liveness)> {
-        self.core.cluster.members.detector.member_generation(node)
-    }
-
-    /// Returns the number of other members that are alive or suspect.
-    pub fn live_peer_count(self) -> usize {
-        self.core.cluster.members.detector.live_count()
-    }
-
-    /// Returns when this node next announces itself to members that it does not see as alive.
-    pub fn next_announcement(self) -> MonoTime {
-        self.core.cluster.members.detector.next_announce_at()
-    }
-
-    /// Returns true if the node is known to be removed from the cluster.
-    pub fn is_removed(self, node: NodeId) -> bool {
-        self.core.cluster.members.is_removed(node)
-    }
-
-    /// Returns the highest ballot that this voter has promised. The promise may not be durable yet.
-    pub fn promised(self) -> Term {
-        self.core.cluster.lease.promised()
-    }
-
-    /// Returns the term to which this voter has granted the lease, and when the grant expires.
-    pub fn granted(self, now: MonoTime) -> Option<(Term, MonoTime)> {
-        self.core.cluster.lease.granted(now)
-    }
-
-    /// Returns the network table, if this node takes part in the cluster network.
-    pub fn network_table(self) -> Option<&'a peer_network::NetworkTable> {
-        self.core.routes.network_table()
     }
 
     /// Returns the parsed spec of a revision, if its record has arrived.
@@ -131,16 +74,6 @@ impl<'a> Inspector<'a> {
             ("voters", self.core.cluster.lease.voter_set().voters.len(), peer_lease::MAX_VOTERS),
         ]
     }
-
-    /// Returns this node's description, which may be newer than its record.
-    pub(crate) fn description(self) -> &'a NodeDescription {
-        self.core.description.get()
-    }
-
-    /// Returns the version of the latest route table that the data plane has applied.
-    pub(crate) fn applied_route_version(self) -> u64 {
-        self.core.routes.mesh_applied()
-    }
 }
 
 /// Returns the record key that a disk key stands for, or `None` if the disk key does not belong to
@@ -165,7 +98,7 @@ pub fn acknowledged_in(bytes: &[u8]) -> Option<VersionVector> {
 /// Returns the ballot that an outgoing message promises to `to`, if it is a voter's promise,
 /// acceptance or renewal.
 pub fn promise_in(to: NodeId, bytes: &[u8]) -> Option<Term> {
-    if bytes.get(2) != Some(&lease_tag()) {
+    if traffic_category(bytes) != "lease" {
         return None;
     }
     match codec::decode(bytes, limits::MAX_MESSAGE_BYTES) {
@@ -206,13 +139,4 @@ impl PersistedState for BTreeMap<Vec<u8>, Vec<u8>> {
 /// Returns a message's variant tag, which follows the format and version bytes.
 fn tag_of(message: &Message) -> u8 {
     codec::encode(message).get(2).copied().unwrap_or_default()
-}
-
-/// Returns the tag of [`Message::Lease`].
-fn lease_tag() -> u8 {
-    static TAG: OnceLock<u8> = OnceLock::new();
-    *TAG.get_or_init(|| {
-        let sample = LeaseMessage::Release { ballot: Term { round: 0, node: NodeId::from_u128(0) } };
-        tag_of(&Message::Lease(sample))
-    })
 }

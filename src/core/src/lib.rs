@@ -58,7 +58,7 @@ use peer_membership::MembersPart;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
 use peer_model::node::Liveness;
-use peer_model::record::{Key, Term, Value};
+use peer_model::record::{Key, LogId, Term, Value};
 use peer_model::time::{MonoTime, Now};
 use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
@@ -71,9 +71,10 @@ use requests::Action;
 pub struct Core {
     cluster: ClusterState,
     outbox: outbox::Outbox,
-    /// Shared by `replication`, `leader` and `provisional`.
+    /// Shared by all components.
     rng: ChaCha8Rng,
-    replication: replication::Replication,
+    pusher: replication::Pusher,
+    anti_entropy: replication::AntiEntropy,
     pending_writes: requests::PendingWrites,
     leader: leader::Leader,
     provisional: planning::ProvisionalReplicas,
@@ -127,7 +128,8 @@ impl Core {
             self.cluster.lease.deadline(),
             self.cluster.store.deadline(),
             self.outbox.deadline(),
-            self.replication.deadline(),
+            self.pusher.deadline(),
+            Some(self.anti_entropy.deadline()),
             self.pending_writes.deadline(&self.outbox),
             self.leader.deadline(),
             self.provisional.deadline(),
@@ -156,6 +158,7 @@ impl Core {
     /// Processes one event and all timers that are due at `now`.
     pub fn handle(&mut self, event: Event, now: Now) {
         self.last_now = now;
+        let change_count = self.changes.count();
         match event {
             Event::Message { from, bytes } => self.receive(from, &bytes, now),
             Event::LinkLost { node } => self.cluster.members.detector.hint_unreachable(node, now.mono),
@@ -189,8 +192,8 @@ impl Core {
         }
         self.handle_timers(now);
         self.run_to_fixpoint(now);
-        if self.changes.take_activity() {
-            self.replication.anti_entropy.record_activity(now.mono);
+        if self.changes.count() != change_count {
+            self.anti_entropy.record_activity(now.mono);
             self.cluster.update_heartbeat_peers(now.mono);
         }
     }
@@ -241,7 +244,9 @@ impl Core {
             self.on_membership(output);
             progressed = true;
         }
-        self.cluster.members.update_lease(&mut self.cluster.lease, now.mono);
+        if self.cluster.members.update_lease(&mut self.cluster.lease, now.mono) {
+            self.routes.mark_members_dirty();
+        }
         while let Some(output) = self.cluster.lease.poll_output() {
             self.on_lease(output, now);
             progressed = true;
@@ -260,7 +265,7 @@ impl Core {
             self.on_store(output, now);
             progressed = true;
         }
-        self.local.assign_changed(&self.cluster.store, &mut self.cluster.specs, &mut self.outbox, now);
+        self.local.assign_changed(&self.cluster.store, &self.cluster.specs, now);
         progressed
     }
 
@@ -282,7 +287,7 @@ impl Core {
         let is_current =
             || self.is_synchronized || self.leader.is_ready() || self.cluster.members.others().next().is_none();
         if self.local.sync_deadline().is_some_and(|at| at <= now.mono || is_current()) {
-            self.local.end_sync_wait(&self.cluster.store, &mut self.cluster.specs, &mut self.outbox, now);
+            self.local.end_sync_wait(&self.cluster.store, &self.cluster.specs, now);
         }
         let Self { cluster, outbox, routes, deregistrations, local, pending_writes, .. } = self;
         progressed |= routes.publish(cluster, &local.worker, outbox);
@@ -293,7 +298,7 @@ impl Core {
     }
 
     fn handle_timers(&mut self, now: Now) {
-        let Self { cluster, outbox, rng, replication, local, housekeeping, .. } = self;
+        let Self { cluster, outbox, rng, anti_entropy, local, housekeeping, .. } = self;
         let due = |at: Option<MonoTime>| at.is_some_and(|at| at <= now.mono);
         let has_writes = !self.pending_writes.is_empty();
         if due(cluster.members.detector.deadline()) {
@@ -307,30 +312,27 @@ impl Core {
         }
         outbox.handle_deadline(now.mono);
         cluster.store.handle_deadline(now.mono);
-        if replication.anti_entropy.deadline() <= now.mono {
+        if anti_entropy.deadline() <= now.mono {
             let mut awaited: Vec<NodeId> = self.pending_writes.awaited_voters(cluster).collect();
             awaited.extend(self.leader.lagging_voters(cluster));
             let ClusterState { store, members, .. } = cluster;
-            replication.anti_entropy.start_round(&awaited, has_writes, store, members, rng, now.mono);
+            anti_entropy.start_round(&awaited, has_writes, store, members, rng, now.mono);
         }
         if housekeeping.deadline() <= now.mono {
-            housekeeping.run(&mut cluster.store, &cluster.members, cluster.lease.voter_set(), outbox, now);
-            self.leader.schedule_sweep(now.mono);
+            housekeeping.run(cluster, rng, outbox, now);
             if self.leader.is_ready() {
                 housekeeping.orphans.mark_in_sync(cluster, now.mono);
             }
             housekeeping.orphans.stop_expired(&mut local.worker, outbox, now);
-            cluster.specs.prune(&cluster.store);
-            self.routes.mark_members_dirty();
             cluster.update_heartbeat_peers(now.mono);
         }
-        replication.push.relay(&cluster.members, outbox, now.mono);
+        self.pusher.relay(&cluster.members, outbox, now.mono);
         self.deregistrations.send_requests(&cluster.store, &cluster.members, &local.worker, outbox, now);
         self.shutdown.check(has_writes, &cluster.members, local, outbox, now.mono);
     }
 
     fn handle_request(&mut self, id: RequestId, request: Request, now: Now) {
-        let mut write = match requests::validate(request, &mut self.cluster, &mut self.outbox, now) {
+        let mut write = match requests::validate(request, &mut self.cluster, &self.outbox, now) {
             Ok(write) => write,
             Err(error) => return self.outbox.push_now(Effect::Reply { id, reply: Err(error) }),
         };
@@ -417,18 +419,19 @@ impl Core {
             Message::Push { mut records } => {
                 replication::drop_forged_records(from, &mut records, None, cluster, outbox);
                 let fresh = cluster.store.handle_push(from, records, now);
-                self.replication.push.queue_relay(fresh, &cluster.members, now.mono);
+                self.pusher.queue_relay(fresh, &cluster.members, now.mono);
             }
             Message::PushAck { versions } => store.handle_push_ack(from, &versions),
             Message::TombstonesCollected { positions } => store.handle_tombstones_collected(&positions),
             Message::RoutesAppliedRequest { author, seq } => {
-                self.deregistrations.handle_request(from, author, seq, store, &cluster.members);
+                self.deregistrations.handle_request(from, LogId::from_seq(author, seq), store);
             }
-            Message::RoutesApplied { author, seq } => self.deregistrations.handle_confirmation(from, author, seq),
+            Message::RoutesApplied { author, seq } => {
+                self.deregistrations.handle_confirmation(from, LogId::from_seq(author, seq))
+            }
             Message::Lease(message) => cluster.lease.handle(from, message, now.mono),
-            Message::RequestPermits { number, leadership_id, requests } => {
-                let reply = self.leader.handle_permit_request(from, number, leadership_id, requests, cluster, now.mono);
-                if let Some(reply) = reply {
+            Message::RequestPermits { .. } | Message::CommitRequest { .. } | Message::ClockResponse { .. } => {
+                if let Some(reply) = self.leader.handle_message(from, message, cluster, now) {
                     self.deliver(from, reply, now);
                 }
             }
@@ -436,13 +439,11 @@ impl Core {
                 let grant = PermitGrant { number, leadership_id, tasks };
                 self.permits.handle_grant(from, grant, &mut self.local.worker, outbox, now);
             }
-            Message::CommitRequest { key, after } => self.leader.handle_commit_request(from, key, after, now.mono),
-            Message::Committed(version) => {
-                self.leader.handle_committed(&version);
-                self.pending_writes.handle_committed(&version, (from == cluster.me()).then(|| outbox.last_persist()));
+            Message::Committed(ref version) => {
+                self.pending_writes.handle_committed(version, (from == cluster.me()).then(|| outbox.last_persist()));
+                self.leader.handle_message(from, message, cluster, now);
             }
             Message::ClockRequest => cluster.members.send(from, &Message::ClockResponse { wall: now.wall }, outbox),
-            Message::ClockResponse { wall } => self.leader.handle_clock_response(from, wall, cluster, now),
         }
     }
 
@@ -521,7 +522,7 @@ impl Core {
         match output {
             Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
             Output::Status(status) => self.local.queue_status(status),
-            Output::AddressChanged(task) => self.routes.address_changed(task),
+            Output::AddressChanged(task) => self.routes.address_changed(task, &self.cluster.store),
             Output::Deregister(task) => self.deregister(task, now),
             Output::AwaitDrained { task, deregistered_everywhere } => {
                 self.outbox.push_now(Effect::AwaitDrained { task, deregistered_everywhere });
@@ -568,7 +569,7 @@ impl Core {
         match output {
             Output::Persist(writes) => drop(self.outbox.persist(writes)),
             Output::Send { to, message } => self.cluster.members.send(to, &message, &mut self.outbox),
-            Output::Push(records) => self.replication.push.push(records, &self.cluster, &mut self.outbox),
+            Output::Push(records) => self.pusher.push(records, &self.cluster, &mut self.outbox),
             Output::Changed(key) => self.on_record_changed(key, now),
             Output::DiskRollback { local_number, peer_number } => {
                 self.outbox.warn(format!(
@@ -591,70 +592,36 @@ impl Core {
     }
 
     fn on_record_changed(&mut self, key: Key, now: Now) {
-        let Self {
-            cluster: ClusterState { store, specs, members, lease, conflicts, .. },
-            outbox,
-            leader,
-            local,
-            routes,
-            ..
-        } = self;
+        let ClusterState { store, specs, members, lease, conflicts, .. } = &mut self.cluster;
         self.changes.record_changed(&key);
-        leader.record_changed(&key);
+        self.leader.record_changed(&key);
+        self.local.record_changed(&key, store);
+        self.routes.record_changed(&key, store);
         if let Some(record) = store.record(&key).filter(|record| record.stamp.term != Term::ZERO) {
             lease.observe_term(record.stamp.term, now.mono);
         }
         if let Some(record) = store.record(&key).filter(|record| !record.lineage.is_empty()) {
-            conflicts.record_changed(record, outbox);
+            conflicts.record_changed(record, &mut self.outbox);
         }
-        local.record_changed(&key, store);
         match key {
-            Key::Task(id) | Key::TaskStatus(id) => routes.task_changed(id, store),
-            Key::Service(id) => routes.service_changed(id),
-            // An automatic rollback changes the service's aliases.
-            Key::Rollout(service) | Key::VirtualIps(service) => routes.service_names_changed(service),
-            Key::Revision(service, revision) => {
-                specs.revision_changed(service, revision, store, outbox);
-                // The revision contains the service's aliases and the options for its ports.
-                routes.service_changed(service);
-            }
-            Key::NodeDescription(node) => {
-                if node == members.me() {
-                    // Overwrite any stale or forged version.
-                    self.description.write(store, now);
+            Key::Revision(service, revision) => specs.revision_changed(service, revision, store, &mut self.outbox),
+            // Overwrite any stale or forged version.
+            Key::NodeDescription(node) if node == members.me() => self.description.write(store, now),
+            // After a disk rollback, a record of an earlier generation may arrive.
+            Key::Attachments(node) if node == members.me() => self.description.write_attachments(store, now),
+            Key::NodeSpec(node) if store.node_spec(node).removed => self.remove_node(node, now),
+            // The removal records of the listed nodes may have been collected.
+            Key::RemovedNodes(_) => {
+                if let Some(Value::RemovedNodes(nodes)) = store.get(&key).cloned() {
+                    nodes.into_iter().for_each(|node| self.remove_node(node, now));
                 }
-                routes.node_records_changed(node);
             }
-            Key::NodeSpec(node) => self.check_removal(node, now),
-            Key::RemovedNodes(_) => self.remove_listed_nodes(now),
             Key::VoterSet => self.cluster.learn_voter_set(now.mono),
-            Key::Object(..) | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => {}
-            Key::TaskHistoryLimit | Key::MetricsSalt | Key::SwarmSettings | Key::NodeName(_) => {}
-            Key::Cluster | Key::NetworkSettings | Key::IngressNetwork | Key::Subnet(_) => routes.networks_changed(),
-            Key::NodeBlocks(node) | Key::Attachments(node) => {
-                routes.node_records_changed(node);
-                if node == members.me() {
-                    // After a disk rollback, a record of an earlier generation may arrive.
-                    self.description.write_attachments(store, now);
-                }
-            }
+            _ => {}
         }
     }
 
-    /// Removes a node from all components if an operator has removed it from the cluster.
-    fn check_removal(&mut self, node: NodeId, now: Now) {
-        if self.cluster.store.node_spec(node).removed {
-            self.remove_node(node, now);
-        }
-    }
-
-    /// Removes the nodes whose own removal records may have been collected.
-    fn remove_listed_nodes(&mut self, now: Now) {
-        let listed = self.cluster.store.removed_nodes().flat_map(|(_, nodes)| nodes).copied();
-        let new: Vec<NodeId> = listed.filter(|node| !self.cluster.members.is_removed(*node)).collect();
-        new.into_iter().for_each(|node| self.remove_node(node, now));
-    }
-
+    /// Removes a node from all components. Does nothing if the node is already removed.
     fn remove_node(&mut self, node: NodeId, now: Now) {
         if node == self.cluster.me() {
             self.end_membership(now);
@@ -664,8 +631,14 @@ impl Core {
         }
     }
 
+    /// Stops all local containers and then the agent, after this node was removed. The cluster no
+    /// longer routes to or manages these containers.
     fn end_membership(&mut self, now: Now) {
-        let ClusterState { store, members, lease, .. } = &mut self.cluster;
-        self.shutdown.end_membership(store, members, lease, &mut self.local, &mut self.outbox, now);
+        if self.cluster.members.remove(self.cluster.me()) {
+            self.outbox.notice(Notice::Removed);
+            self.cluster.lease.release(now.mono);
+            self.local.remove_all(&self.cluster.store, now);
+            self.shutdown.await_removal(now.mono);
+        }
     }
 }

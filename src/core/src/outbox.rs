@@ -32,27 +32,20 @@ pub struct Outbox {
     ready: VecDeque<Effect>,
     /// Outputs that are held back, each with the write that it waits for.
     gated: VecDeque<(PersistId, GatedOutput)>,
-    /// Writes that are not yet known to be durable. An entry stays until all earlier entries are
-    /// done too.
-    outstanding: BTreeMap<PersistId, OutstandingWrite>,
+    /// The writes that are not yet durable, oldest first. Merged writes have the id of the earliest.
+    outstanding: VecDeque<(PersistId, Writes)>,
     /// The id of the most recent write.
     last_id: u64,
-    /// The time and id of the scheduled retry.
-    retry: Option<(MonoTime, PersistId)>,
-    /// The id of the retry that replaces a failed write, and the error message.
-    disk_error: Option<(PersistId, String)>,
+    /// When to retry the outstanding writes. No write is issued until then.
+    retry_at: Option<MonoTime>,
+    /// The id of the latest retry.
+    retry_id: u64,
+    /// The error message, from a failure until its retry has succeeded.
+    disk_error: Option<String>,
     /// The most recent write of the lease's state.
     lease_persist: Option<PersistId>,
     /// The latest write at the time of an earlier renewal, and that time.
     watched_write: Option<(PersistId, MonoTime)>,
-}
-
-struct OutstandingWrite {
-    /// The earliest write that this entry contains: its own id, or that of a failed write merged
-    /// into it.
-    from: PersistId,
-    writes: Writes,
-    done: bool,
 }
 
 /// An output that waits for a disk write.
@@ -69,20 +62,12 @@ impl Outbox {
     pub fn persist(&mut self, writes: Writes) -> PersistId {
         self.last_id += 1;
         let id = PersistId(self.last_id);
-        // While a retry is scheduled, later writes are merged into the retry so that no write is
-        // applied before the retry.
-        if let Some((at, retry_id)) = self.retry {
-            let (first_id, mut merged) =
-                self.outstanding.remove(&retry_id).map_or((id, Writes::new()), |o| (o.from, o.writes));
-            merged.extend(writes);
-            self.outstanding
-                .insert(id, OutstandingWrite { from: first_id, writes: last_write_per_key(merged), done: false });
-            self.move_waiters(id);
-            self.retry = Some((at, id));
-            self.disk_error.iter_mut().for_each(|(retry_id, _)| *retry_id = id);
+        if self.retry_at.is_some() {
+            self.outstanding.push_back((id, writes));
+            self.merge_outstanding();
         } else {
-            self.ready.push_back(Effect::Persist { id, writes: writes.clone(), is_retry: false });
-            self.outstanding.insert(id, OutstandingWrite { from: id, writes, done: false });
+            self.outstanding.push_back((id, writes.clone()));
+            self.ready.push_back(Effect::Persist { id, writes, is_retry: false });
         }
         id
     }
@@ -144,29 +129,27 @@ impl Outbox {
 
     /// Queues an output that waits for all writes issued so far.
     pub fn enqueue(&mut self, output: GatedOutput) {
-        match (self.outstanding.last_key_value(), output) {
-            (Some(_), GatedOutput::Effect(effect)) if is_injected(Bug::AckBeforeFsync) => self.ready.push_back(effect),
-            (None, GatedOutput::Effect(effect)) if self.gated.is_empty() => self.ready.push_back(effect),
-            (_, GatedOutput::Effect(effect)) if self.disk_error.is_some() && Self::bypasses_failing_disk(&effect) => {
+        let is_open = (self.outstanding.is_empty() && self.gated.is_empty()) || is_injected(Bug::AckBeforeFsync);
+        match output {
+            GatedOutput::Effect(effect)
+                if is_open || (self.disk_error.is_some() && Self::bypasses_failing_disk(&effect)) =>
+            {
                 self.ready.push_back(effect)
             }
-            (last, output) => {
-                let waits_for = last.map_or(PersistId(self.last_id), |(id, _)| *id);
-                self.gated.push_back((waits_for, output));
-                if self.gated.len() > MAX_GATED_EFFECTS {
-                    // A ban is never repeated.
-                    let is_droppable = |(_, output): &(_, _)| !matches!(output, GatedOutput::Effect(Effect::Ban(_)));
-                    let oldest = self.gated.iter().position(is_droppable);
-                    self.gated.remove(oldest.unwrap_or_default());
-                }
-            }
+            output => self.gated.push_back((self.last_persist(), output)),
+        }
+        if self.gated.len() > MAX_GATED_EFFECTS {
+            // A ban is never repeated.
+            let is_droppable = |(_, output): &(_, _)| !matches!(output, GatedOutput::Effect(Effect::Ban(_)));
+            let oldest = self.gated.iter().position(is_droppable);
+            self.gated.remove(oldest.unwrap_or_default());
         }
     }
 
     /// Returns true if the write is durable. A failed write counts as durable once its retry is
     /// durable.
     pub fn is_durable(&self, id: PersistId) -> bool {
-        self.outstanding.first_key_value().is_none_or(|(_, lowest)| lowest.from > id)
+        self.outstanding.front().is_none_or(|(oldest, _)| id < *oldest)
     }
 
     /// Returns the id of the most recent write.
@@ -181,67 +164,56 @@ impl Outbox {
 
     /// Returns the error message while the disk is failing.
     pub fn disk_error(&self) -> Option<&str> {
-        self.disk_error.as_ref().map(|(_, reason)| reason.as_str())
+        self.disk_error.as_deref()
     }
 
-    /// Records that a write is durable.
+    /// Records that a write is durable. The driver reports in order, so all earlier writes are too.
     pub fn persisted(&mut self, id: PersistId) {
-        if let Some(entry) = self.outstanding.get_mut(&id) {
-            entry.done = true;
+        if !self.is_replaced_by_retry(id) {
+            while self.outstanding.pop_front_if(|(oldest, _)| *oldest <= id).is_some() {}
+            self.disk_error = None;
         }
-        while self.outstanding.first_key_value().is_some_and(|(_, entry)| entry.done) {
-            self.outstanding.pop_first();
-        }
-        // Clear the error as soon as the retry succeeds. On a busy node, a newer write may always
-        // be in progress.
-        self.disk_error.take_if(|(retry_id, _)| id >= *retry_id);
     }
 
-    /// Merges a failed write with all later writes and schedules a retry.
+    /// Schedules a retry of a failed write and all later writes.
     pub fn persist_failed(&mut self, id: PersistId, reason: String, now: MonoTime) {
-        if !self.outstanding.contains_key(&id) {
-            return; // Already merged after an earlier failure.
+        if self.is_replaced_by_retry(id) {
+            return;
         }
-        let entries = self.outstanding.split_off(&id);
-        let first_id = entries.values().next().map_or(id, |o| o.from);
-        let merged = last_write_per_key(entries.into_values().flat_map(|o| o.writes));
-        self.last_id += 1;
-        let retry_id = PersistId(self.last_id);
-        self.disk_error = Some((retry_id, reason));
-        self.outstanding.insert(retry_id, OutstandingWrite { from: first_id, writes: merged, done: false });
-        for (waits_for, _) in self.gated.iter_mut().filter(|(waits_for, _)| *waits_for >= id) {
-            *waits_for = retry_id;
-        }
-        self.retry = Some((now + RETRY_AFTER, retry_id));
-        let bypasses = |(_, output): &(PersistId, GatedOutput)| matches!(output, GatedOutput::Effect(effect) if Self::bypasses_failing_disk(effect));
-        let (bypassing, gated): (VecDeque<_>, _) = std::mem::take(&mut self.gated).into_iter().partition(bypasses);
-        self.gated = gated;
-        self.ready.extend(bypassing.into_iter().filter_map(|(_, output)| match output {
-            GatedOutput::Effect(effect) => Some(effect),
-            GatedOutput::Loopback(_) => None,
-        }));
-    }
-
-    /// Makes the outputs that wait for the scheduled retry wait for the write `to` instead.
-    fn move_waiters(&mut self, to: PersistId) {
-        if let Some((_, retry_id)) = self.retry {
-            for (waits_for, _) in self.gated.iter_mut().filter(|(waits_for, _)| *waits_for >= retry_id) {
-                *waits_for = to;
+        (self.disk_error, self.retry_at) = (Some(reason), Some(now + RETRY_AFTER));
+        for (waits_for, output) in std::mem::take(&mut self.gated) {
+            match output {
+                GatedOutput::Effect(effect) if Self::bypasses_failing_disk(&effect) => self.ready.push_back(effect),
+                output => self.gated.push_back((waits_for, output)),
             }
         }
     }
 
+    fn is_replaced_by_retry(&self, id: PersistId) -> bool {
+        self.retry_at.is_some() || id.0 < self.retry_id
+    }
+
+    /// Merges the outstanding writes into one. It keeps only the last write of each key, so it does
+    /// not keep growing while the disk is full.
+    fn merge_outstanding(&mut self) {
+        let Some(&(oldest, _)) = self.outstanding.front() else { return };
+        let merged: BTreeMap<_, _> = self.outstanding.drain(..).flat_map(|(_, writes)| writes).collect();
+        self.outstanding.push_back((oldest, merged.into_iter().collect()));
+    }
+
     /// Returns the time of the scheduled retry.
     pub fn deadline(&self) -> Option<MonoTime> {
-        self.retry.map(|(at, _)| at)
+        self.retry_at
     }
 
     /// Issues the retry if it is due.
     pub fn handle_deadline(&mut self, now: MonoTime) {
-        if let Some((_, id)) = self.retry.take_if(|(at, _)| *at <= now)
-            && let Some(entry) = self.outstanding.get(&id)
-        {
-            self.ready.push_back(Effect::Persist { id, writes: entry.writes.clone(), is_retry: true });
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.merge_outstanding();
+            self.last_id += 1;
+            self.retry_id = self.last_id;
+            let writes = self.outstanding.front().map(|(_, writes)| writes.clone()).unwrap_or_default();
+            self.ready.push_back(Effect::Persist { id: self.last_persist(), writes, is_retry: true });
         }
     }
 
@@ -249,7 +221,7 @@ impl Outbox {
     /// addressed to this node.
     pub fn release(&mut self) -> Vec<LeaseMessage> {
         let mut to_self = Vec::new();
-        let lowest = self.outstanding.first_key_value().map(|(id, _)| *id);
+        let lowest = self.outstanding.front().map(|(id, _)| *id);
         while let Some((_, output)) =
             self.gated.pop_front_if(|(waits_for, _)| lowest.is_none_or(|lowest| *waits_for < lowest))
         {
@@ -265,14 +237,9 @@ impl Outbox {
     pub fn poll(&mut self) -> Option<Effect> {
         limits::shrink_if_empty(&mut self.ready);
         limits::shrink_if_empty(&mut self.gated);
+        limits::shrink_if_empty(&mut self.outstanding);
         self.ready.pop_front()
     }
-}
-
-/// Keeps only the last write of each key, so that a retry does not keep growing while the disk is
-/// full.
-fn last_write_per_key(writes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) -> Writes {
-    writes.into_iter().collect::<BTreeMap<_, _>>().into_iter().collect()
 }
 
 #[cfg(test)]
@@ -375,8 +342,8 @@ mod tests {
         let second = outbox.persist(vec![(vec![2], None)]);
         outbox.push(effect(2));
         drain(&mut outbox);
-        outbox.persisted(second);
         outbox.persist_failed(first, "disk full".into(), MonoTime(0));
+        outbox.persisted(second);
         outbox.persist(write());
         outbox.push(effect(3));
         assert_eq!(outbox.disk_error(), Some("disk full"));
@@ -384,6 +351,8 @@ mod tests {
         assert_eq!(drain(&mut outbox), Vec::<String>::new());
         outbox.handle_deadline(MonoTime(2_000_000));
         assert_eq!(drain(&mut outbox), ["persist 4 (2) again"], "only the last write of each key is retried");
+        outbox.persist_failed(second, "late report".into(), MonoTime(2_000_000));
+        assert_eq!((outbox.deadline(), outbox.disk_error()), (None, Some("disk full")));
         outbox.persisted(PersistId(4));
         assert_eq!(drain(&mut outbox), ["1", "2", "3"]);
         assert!(outbox.is_durable(second));

@@ -1,12 +1,11 @@
 //! Shutdown of the agent, on request or because this node was removed from the cluster.
 
 use crate::cluster::Members;
-use crate::io::{Effect, Notice};
+use crate::io::Effect;
 use crate::local::LocalTasks;
 use crate::outbox::Outbox;
 use peer_lease::Lease;
-use peer_model::time::{MonoTime, Now};
-use peer_store::Store;
+use peer_model::time::MonoTime;
 use std::time::Duration;
 
 /// How long a removed node may take to stop its containers before the agent exits.
@@ -34,24 +33,9 @@ impl Shutdown {
         self.deadline.get_or_insert(now + STOP_LINGER);
     }
 
-    /// Stops all local containers and then the agent, after this node was removed. The cluster no
-    /// longer routes to or manages these containers.
-    pub fn end_membership(
-        &mut self,
-        store: &Store,
-        members: &mut Members,
-        lease: &mut Lease,
-        local: &mut LocalTasks,
-        outbox: &mut Outbox,
-        now: Now,
-    ) {
-        if !members.remove(members.me()) {
-            return;
-        }
-        outbox.notice(Notice::Removed);
-        lease.release(now.mono);
-        local.remove_all(store, now);
-        self.deadline.get_or_insert(now.mono + REMOVAL_TIMEOUT);
+    /// Makes the agent exit once it has stopped its containers, after this node was removed.
+    pub fn await_removal(&mut self, now: MonoTime) {
+        self.deadline.get_or_insert(now + REMOVAL_TIMEOUT);
     }
 
     /// Emits [`Effect::Stopped`] at the deadline, or as soon as a removed node has finished its

@@ -115,7 +115,7 @@ impl TraceRecorder {
     /// Returns the first entry of a generation, with all stored records. `promised` comes from
     /// [`inspect::PersistedState::lease`].
     pub fn boot(&mut self, core: &Core, promised: Term, now: Now) -> TraceEntry {
-        let description = core.inspect().description();
+        let description = core.description.get();
         let boot = TraceEvent::Boot { node: description.id, hostname: description.hostname.clone(), promised };
         let mut entry = TraceEntry { at: now.mono.0, wall: now.wall, events: vec![boot] };
         self.diff_records(core, &mut entry.events);
@@ -177,7 +177,7 @@ impl TraceRecorder {
     }
 
     fn diff_lease(&mut self, core: &Core, now: MonoTime, events: &mut Vec<TraceEvent>) {
-        let held_lease = core.inspect().held_lease(now);
+        let held_lease = core.inspect().lease().held_until(now);
         if held_lease == self.held_lease {
             return;
         }
@@ -190,7 +190,7 @@ impl TraceRecorder {
     }
 
     fn diff_routes(&mut self, core: &Core, events: &mut Vec<TraceEvent>) {
-        let applied = core.inspect().applied_route_version();
+        let applied = core.routes.mesh_applied();
         if applied == self.applied {
             return;
         }

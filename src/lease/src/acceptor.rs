@@ -76,7 +76,9 @@ impl Lease {
         }
         let changed = ballot != self.durable.promised;
         self.durable.promised = ballot;
-        self.save(changed);
+        if changed {
+            self.save();
+        }
         self.send(from, LeaseMessage::Promise { ballot });
         if from != self.me {
             self.yield_to(ballot, now);
@@ -125,7 +127,9 @@ impl Lease {
         changed |= ballot != self.durable.promised;
         self.durable.promised = ballot;
         self.grant = Some(Grant { ballot, expires: now + self.timing.grant_duration });
-        self.save(changed);
+        if changed {
+            self.save();
+        }
         self.send(from, response);
         if from != self.me {
             self.follow(ballot, now);

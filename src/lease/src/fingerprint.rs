@@ -46,7 +46,6 @@ impl Lease {
             timing: _,
             reconfig_timeouts: _,
             durable: DurableState { promised, voter_set, round_used, promise_floor, restored },
-            unsaved,
             recovery,
             disk_unverified,
             grant,
@@ -73,7 +72,7 @@ impl Lease {
         (promised, voter_set.id, &voter_set.voters, round_used, promise_floor, restored).hash(hasher);
         disk_unverified.hash(hasher);
         recovery.as_ref().map(|recovery| fingerprint_recovery(recovery, clock, hasher)).is_some().hash(hasher);
-        (unsaved, released, highest_round, shutting_down, changes_allowed).hash(hasher);
+        (released, highest_round, shutting_down, changes_allowed).hash(hasher);
         grant.filter(|g| g.expires > now).map(|g| (g.ballot, clock.until(g.expires))).hash(hasher);
         campaign_at.map(|at| clock.until(at)).hash(hasher);
         // The age of a member's liveness affects only reconfiguration.

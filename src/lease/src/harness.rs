@@ -304,18 +304,6 @@ impl World {
         self.process_outputs(index);
     }
 
-    /// Fails all queued writes. The node is notified and keeps running.
-    pub fn fail_writes(&mut self, index: usize) {
-        let node = &mut self.nodes[index];
-        if node.writing {
-            node.pending_outputs.clear();
-            node.writing = false;
-            node.generation += 1;
-            node.wake_at = None;
-            self.call(index, |lease, _| lease.persist_failed());
-        }
-    }
-
     /// Crashes the node and removes it from the cluster.
     pub fn remove(&mut self, index: usize) {
         self.crash(index);

@@ -194,9 +194,6 @@ pub struct Lease {
     timing: Timing,
     reconfig_timeouts: ReconfigTimeouts,
     durable: DurableState,
-    /// True after a failed write. The state is written again before the next send that depends on
-    /// it.
-    unsaved: bool,
 
     // Acceptor state.
     /// The recovery in progress. Until it completes, this node promises and accepts nothing.
@@ -262,7 +259,6 @@ impl Lease {
             reconfig_timeouts: ReconfigTimeouts::default(),
             highest_round: durable.round_used.max(durable.min_ballot().round).max(durable.voter_set.id.term.round),
             durable,
-            unsaved: false,
             recovery: None,
             disk_unverified: false,
             removed: BTreeSet::new(),
@@ -463,7 +459,7 @@ impl Lease {
             return;
         }
         self.adopt(voter_set);
-        self.save(true);
+        self.save();
         if is_injected(Bug::NoStepDown) {
             return;
         }
@@ -488,15 +484,14 @@ impl Lease {
 
     /// Sets the liveness of all members that have not been removed, including this node.
     pub fn set_members(&mut self, live: &BTreeMap<NodeId, Liveness>, now: MonoTime) {
-        self.members.set_live(live, now);
-        self.try_finish_recovery(now);
-        self.reconfigure(now);
+        let departed: Vec<_> = self.members.all().filter(|n| !live.contains_key(n)).map(|n| (n, None)).collect();
+        self.update_members(live.iter().map(|(node, state)| (*node, Some(*state))).chain(departed), now);
     }
 
-    /// Updates the liveness of new or changed members. After a removal, call [`Lease::set_members`]
-    /// instead.
-    pub fn update_members(&mut self, changed: &[(NodeId, Liveness)], now: MonoTime) {
-        changed.iter().for_each(|(node, state)| self.members.update(*node, *state, now));
+    /// Updates the liveness of new or changed members. `None` stands for a node that is no longer a
+    /// member.
+    pub fn update_members(&mut self, changes: impl IntoIterator<Item = (NodeId, Option<Liveness>)>, now: MonoTime) {
+        changes.into_iter().for_each(|(node, state)| self.members.update(node, state, now));
         self.try_finish_recovery(now);
         self.reconfigure(now);
     }
@@ -513,12 +508,6 @@ impl Lease {
     pub fn allow_changes(&mut self, now: MonoTime) -> bool {
         self.changes_allowed = true;
         self.reconfigure(now)
-    }
-
-    /// Records that a write failed and that the caller dropped the sends queued behind it. The
-    /// state is written again before the next response that depends on it.
-    pub fn persist_failed(&mut self) {
-        self.unsaved = true;
     }
 
     /// Releases the lease for a graceful shutdown, so that another node can acquire it immediately.
@@ -575,7 +564,7 @@ impl Lease {
         let epoch = self.durable.voter_set.id.epoch.saturating_add(1);
         let id = VoterSetId { epoch, term: Term { round, node: self.me }, version: 0 };
         self.durable.voter_set = VoterSet { id, voters };
-        self.save(true);
+        self.save();
         self.failed_campaigns = 0;
         self.schedule_campaign(now);
     }
@@ -598,13 +587,9 @@ impl Lease {
 
     // Helpers for the submodules.
 
-    /// Queues a write of the durable state ahead of later sends, if the state changed or the last
-    /// write failed.
-    fn save(&mut self, changed: bool) {
-        if changed || self.unsaved {
-            self.unsaved = false;
-            self.outputs.push_back(Output::Persist(self.durable.clone()));
-        }
+    /// Queues a write of the durable state ahead of later sends.
+    fn save(&mut self) {
+        self.outputs.push_back(Output::Persist(self.durable.clone()));
     }
 
     fn send(&mut self, to: NodeId, message: LeaseMessage) {

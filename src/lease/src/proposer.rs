@@ -262,7 +262,7 @@ impl Lease {
             resend_at: now,
         });
         // Persist the round before sending it, so that a ballot is never reused after a restart.
-        self.save(true);
+        self.save();
         self.send_prepares(now);
     }
 
@@ -281,7 +281,6 @@ impl Lease {
         if preparing.sent_to_self && !preparing.promised.contains(&self.me) {
             to.push(self.me);
         }
-        self.save(false);
         for to in to {
             let voter_set = self.durable.voter_set.clone();
             self.send(to, LeaseMessage::Prepare { ballot, voter_set });
@@ -321,7 +320,7 @@ impl Lease {
         let id = VoterSetId { epoch: self.durable.voter_set.id.epoch, term: ballot, version: 0 };
         let id = if is_injected(Bug::ReusesVoterSetId) { self.durable.voter_set.id } else { id };
         self.durable.voter_set.id = id;
-        self.save(true);
+        self.save();
         self.role = Role::Leading(Box::new(Leading {
             ballot,
             started_at: now,
@@ -476,7 +475,6 @@ impl Lease {
         let VoterSetId { epoch, term: Term { round, .. }, version } = self.durable.voter_set.id;
         let Some(leading) = self.leading() else { return };
         let seq = leading.seq;
-        self.save(false);
         to.into_iter().for_each(|to| self.send(to, LeaseMessage::Renew { round, seq, epoch, version }));
     }
 
@@ -497,7 +495,6 @@ impl Lease {
 
     fn send_proposal(&mut self, to: Vec<NodeId>) {
         let Some((ballot, seq)) = self.leading().map(|l| (l.ballot, l.seq)) else { return };
-        self.save(false);
         for to in to {
             let voter_set = self.durable.voter_set.clone();
             self.send(to, LeaseMessage::Propose { ballot, seq, voter_set });
@@ -571,6 +568,6 @@ impl Lease {
         let id = &mut self.durable.voter_set.id;
         id.version = id.version.saturating_add(1);
         self.durable.voter_set.voters = voters;
-        self.save(true);
+        self.save();
     }
 }

@@ -42,20 +42,9 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// Replaces the whole view. Members that are missing from `live` count as departed.
-    pub fn set_live(&mut self, live: &BTreeMap<NodeId, Liveness>, now: MonoTime) {
-        let before = std::mem::take(&mut self.states);
-        let since = |node, state| match before.get(node) {
-            Some((old, since)) if *old == state => *since,
-            _ => now,
-        };
-        self.states = live.iter().map(|(node, state)| (*node, (*state, since(node, *state)))).collect();
-        self.departed.extend(before.into_keys());
-        self.departed.retain(|node| !live.contains_key(node));
-    }
-
-    /// Records the liveness of one member, which may be new.
-    pub fn update(&mut self, node: NodeId, state: Liveness, now: MonoTime) {
+    /// Records the liveness of one member, which may be new, or its departure.
+    pub fn update(&mut self, node: NodeId, state: Option<Liveness>, now: MonoTime) {
+        let Some(state) = state else { return self.departed.extend(self.states.remove(&node).map(|_| node)) };
         self.departed.remove(&node);
         let entry = self.states.entry(node).or_insert((state, now));
         if entry.0 != state {

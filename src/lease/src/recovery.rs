@@ -119,7 +119,7 @@ impl Lease {
         if self.recovery.is_some() && !self.durable.restored {
             // Persist the flag, in case the node restarts before the recovery completes.
             self.durable.restored = true;
-            self.save(true);
+            self.save();
         }
     }
 
@@ -169,7 +169,6 @@ impl Lease {
         let promised = self.durable.min_ballot().max(self.role.ballot().unwrap_or(Term::ZERO));
         let voter_set = self.durable.voter_set.clone();
         let recovered = self.recovery.is_none();
-        self.save(false);
         self.send(from, LeaseMessage::RecoveryResponse { nonce, promised, voter_set, recovered });
     }
 
@@ -187,7 +186,7 @@ impl Lease {
         self.observe_round(promised.round);
         if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
             self.adopt(voter_set);
-            self.save(true);
+            self.save();
             // The new voter set may contain nodes that have not been queried yet.
             if let Some(recovery) = &mut self.recovery {
                 recovery.next_query_at = now;
@@ -229,7 +228,7 @@ impl Lease {
         let raises_floor = highest_promise > self.durable.min_ballot();
         self.durable.promise_floor = self.durable.promise_floor.max(highest_promise);
         if raises_floor || restored {
-            self.save(true);
+            self.save();
         }
         if missed_promise || restored {
             self.grant = Some(Grant {

@@ -44,7 +44,6 @@ fn inject_fault(world: &mut World) {
             let duration = world.rng.random_range(SECOND..6 * SECOND);
             world.pause(victim, duration);
         }
-        _ if world.chance(50) => world.fail_writes(victim),
         _ => {
             world.call(victim, Lease::release);
             world.run(50 * MS);

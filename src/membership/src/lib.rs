@@ -308,14 +308,9 @@ impl Membership {
         self.table.live_count()
     }
 
-    /// Returns the members that were added since the last call, regardless of liveness.
-    pub fn take_added(&mut self) -> BTreeSet<NodeId> {
-        self.table.take_added()
-    }
-
-    /// Returns a counter that increases whenever a member is removed from the table.
-    pub fn removal_count(&self) -> u64 {
-        self.table.removal_count()
+    /// Returns the members that were added or removed since the last call, regardless of liveness.
+    pub fn take_added_or_removed(&mut self) -> BTreeSet<NodeId> {
+        self.table.take_added_or_removed()
     }
 
     /// Returns this node's current generation.

@@ -60,10 +60,8 @@ pub(super) struct MemberTable {
     members: BTreeMap<NodeId, MemberInfo>,
     away: BTreeSet<(MonoTime, NodeId)>,
     live_count: usize,
-    /// The members added since the last call to `take_added`.
-    added: BTreeSet<NodeId>,
-    /// The number of members removed so far.
-    removal_count: u64,
+    /// The members added or removed since the last call to `take_added_or_removed`.
+    added_or_removed: BTreeSet<NodeId>,
 }
 
 fn is_live(liveness: Liveness) -> bool {
@@ -86,14 +84,9 @@ impl MemberTable {
         self.members.len()
     }
 
-    /// Returns the members added since the last call.
-    pub fn take_added(&mut self) -> BTreeSet<NodeId> {
-        std::mem::take(&mut self.added)
-    }
-
-    /// Returns the number of members removed so far.
-    pub fn removal_count(&self) -> u64 {
-        self.removal_count
+    /// Returns the members added or removed since the last call.
+    pub fn take_added_or_removed(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.added_or_removed)
     }
 
     /// Returns the number of members that are alive or suspect.
@@ -112,7 +105,7 @@ impl MemberTable {
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&identity.node) {
             return false;
         }
-        let added = &mut self.added;
+        let added = &mut self.added_or_removed;
         let info = self.members.entry(identity.node).or_insert_with(|| {
             added.insert(identity.node);
             MemberInfo {
@@ -273,8 +266,7 @@ impl MemberTable {
     /// Removes a member and returns its state.
     pub fn remove(&mut self, node: NodeId) -> Option<MemberInfo> {
         let info = self.members.remove(&node)?;
-        self.removal_count += 1;
-        self.added.remove(&node);
+        self.added_or_removed.insert(node);
         if let Some(until) = info.away_until {
             self.away.remove(&(until, node));
         }
@@ -315,19 +307,17 @@ mod tests {
         assert_eq!(table.overdue(until), None);
     }
 
-    /// A caller that tracks only additions needs the removal count to detect when to reload all
-    /// members.
     #[test]
-    fn additions_are_reported_once_and_removals_are_counted() {
+    fn additions_and_removals_are_reported_once() {
         let mut table = MemberTable::default();
         table.add_candidate(member(1, 1, foca::State::Alive).id(), true, MonoTime(1));
         table.observe(&member(2, 1, foca::State::Alive), MonoTime(1));
-        assert_eq!(table.take_added(), BTreeSet::from([1, 2].map(NodeId::from_u128)));
+        assert_eq!(table.take_added_or_removed(), BTreeSet::from([1, 2].map(NodeId::from_u128)));
         table.observe(&member(2, 1, foca::State::Suspect), MonoTime(2));
-        assert_eq!((table.take_added().len(), table.removal_count()), (0, 0));
+        assert_eq!(table.take_added_or_removed(), BTreeSet::new());
         table.observe(&member(3, 1, foca::State::Alive), MonoTime(3));
-        table.remove(NodeId::from_u128(3));
-        assert_eq!((table.take_added().len(), table.removal_count()), (0, 1));
+        table.remove(NodeId::from_u128(2));
+        assert_eq!(table.take_added_or_removed(), BTreeSet::from([2, 3].map(NodeId::from_u128)));
     }
 
     #[test]

@@ -157,7 +157,7 @@ impl Store {
     /// `horizon`. Anti-entropy with such a member provides the acknowledgement.
     pub fn members_delaying_collection(&self, members: impl Iterator<Item = NodeId>, horizon: WallTime) -> Vec<NodeId> {
         let mut needed = VersionVector::new();
-        for record in self.records.tombstones().filter(|record| record.stamp.hlc.wall() < horizon) {
+        for record in self.records.tombstones_before(horizon) {
             let (log, number) = record.position();
             if self.peer_progress.is_tracked(log) {
                 needed.entry(log).and_modify(|highest| *highest = number.max(*highest)).or_insert(number);

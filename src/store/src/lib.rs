@@ -448,11 +448,6 @@ impl Store {
         self.records.tasks_on(node)
     }
 
-    /// Iterates over the ids of the tasks that have a tombstone.
-    pub fn deleted_tasks(&self) -> impl Iterator<Item = TaskId> {
-        self.records.tombstones().filter_map(|r| if let Key::Task(id) = r.key { Some(id) } else { None })
-    }
-
     /// Returns the task with this id.
     pub fn task(&self, id: TaskId) -> Option<&Task> {
         match self.get(&Key::Task(id))? {

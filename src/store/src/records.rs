@@ -168,7 +168,7 @@ impl RecordIndex {
     }
 
     /// Iterates over the tombstones in key order.
-    pub fn tombstones(&self) -> impl Iterator<Item = &Record> {
+    fn tombstones(&self) -> impl Iterator<Item = &Record> {
         self.tombstones.values().map(Arc::as_ref)
     }
 

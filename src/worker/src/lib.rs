@@ -243,11 +243,6 @@ impl Worker {
         self.current_container(task)?.address
     }
 
-    /// Returns whether the engine is reachable.
-    pub fn engine_state(&self) -> &EngineState {
-        &self.engine
-    }
-
     /// Returns the unknown tasks that have containers on this node. The containers are left alone
     /// until [`Worker::remove_task`] is called.
     pub fn orphaned_tasks(&self) -> Vec<TaskId> {

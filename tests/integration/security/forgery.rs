@@ -345,7 +345,7 @@ async fn ballot_forged_for_another_node_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     let leader = node1.query(|core| core.query().cluster().leader).await;
-    let voter_set = node1.query(|core| core.inspect().voter_set().clone()).await;
+    let voter_set = node1.query(|core| core.inspect().lease().voter_set().clone()).await;
     for node in [&node1, &node2] {
         let ballot = Term { round: 1 << 40, node: node2.id() };
         for message in [
@@ -359,5 +359,5 @@ async fn ballot_forged_for_another_node_is_ignored() {
     attacker.push_and_wait(&node1, Vec::new()).await;
     attacker.push_and_wait(&node2, Vec::new()).await;
     assert_eq!(node1.query(|core| core.query().cluster().leader).await, leader);
-    assert_eq!(node1.query(|core| core.inspect().voter_set().clone()).await, voter_set);
+    assert_eq!(node1.query(|core| core.inspect().lease().voter_set().clone()).await, voter_set);
 }

@@ -57,7 +57,7 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     node1.request(remove_request).await.unwrap();
     removed_node.link_lost(node1.id()).await;
     for node in [&node1, &node2] {
-        node.wait_until("the removal has replicated", move |core| core.inspect().is_removed(id)).await;
+        node.wait_until("the removal has replicated", move |core| core.query().is_removed(id)).await;
         assert_sends_removal_record(&joined.identity, node).await;
     }
     let node2 = node2.restart().await;

@@ -296,14 +296,14 @@ fn has_failing_service(nodes: &Nodes) -> bool {
 fn describe_missing_leader(nodes: &Nodes, live: &[(usize, &Core)]) -> String {
     let mut text = "the cluster has no leader".to_owned();
     for (n, core) in live {
-        let voter_set = core.inspect().voter_set();
+        let voter_set = core.inspect().lease().voter_set();
         let voters: Vec<_> = voter_set.voters.iter().map(|id| nodes.name(*id)).collect();
-        let recovering = if core.inspect().is_recovering() { ", recovering" } else { "" };
+        let recovering = if core.inspect().lease().is_recovering() { ", recovering" } else { "" };
         text += &format!(
             "; n{n} uses voters [{}] of {:?}, promised round {}{recovering}",
             voters.join(", "),
             voter_set.id,
-            core.inspect().promised().round
+            core.inspect().lease().promised().round
         );
     }
     text

@@ -69,7 +69,7 @@ impl<'a> Expected<'a> {
 
     fn members(&self) -> Vec<NodeId> {
         let inspector = self.core.inspect();
-        inspector.store().nodes().into_iter().filter(|node| !inspector.is_removed(*node)).collect()
+        inspector.store().nodes().into_iter().filter(|node| !self.core.query().is_removed(*node)).collect()
     }
 
     fn is_up(&self, node: NodeId) -> bool {

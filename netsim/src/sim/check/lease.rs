@@ -78,10 +78,10 @@ impl LeaseChecker {
     fn check_grant(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize) {
         let node = &nodes[n];
         let Some(core) = node.core.as_ref() else { return };
-        let grant = core.inspect().granted(node.clock.now(ctx.now).mono);
+        let grant = core.inspect().lease().granted(node.clock.now(ctx.now).mono);
         // Convert the expiry from the voter's clock to true time, with a 10 µs margin for rounding.
         let grant = grant.map(|(ballot, until)| (ballot, node.clock.true_time_of(until).saturating_sub(10)));
-        let violation = self.grants[n].observe(n, node.generation, ctx.now, grant, core.inspect().promised());
+        let violation = self.grants[n].observe(n, node.generation, ctx.now, grant, core.inspect().lease().promised());
         ctx.report(violation);
     }
 
@@ -103,7 +103,7 @@ impl LeaseChecker {
 pub fn check_lease_lost(ctx: &mut Context, nodes: &Nodes, n: usize) {
     let node = &nodes[n];
     let is_stopping =
-        node.restart_at.is_some() || node.gone || node.core.as_ref().is_none_or(|c| c.inspect().is_removed(node.id));
+        node.restart_at.is_some() || node.gone || node.core.as_ref().is_none_or(|c| c.query().is_removed(node.id));
     if ctx.is_fault_free() && !is_stopping {
         ctx.report_violation("L5", || format!("n{n} lost the lease during a fault-free period"));
     }
@@ -112,7 +112,7 @@ pub fn check_lease_lost(ctx: &mut Context, nodes: &Nodes, n: usize) {
 /// Checks L7 when node `n` reports that the voters changed from `old` to `new`.
 pub fn check_voter_count(ctx: &mut Context, nodes: &Nodes, n: usize, old: &[NodeId], new: &[NodeId]) {
     let Some(core) = nodes[n].core.as_ref() else { return };
-    if old.len() >= 3 && new.len() < 3 && !old.iter().any(|voter| core.inspect().is_removed(*voter)) {
+    if old.len() >= 3 && new.len() < 3 && !old.iter().any(|voter| core.query().is_removed(*voter)) {
         ctx.report_violation("L7", || format!("n{n} reduced {} voters to {} without a removal", old.len(), new.len()));
     }
 }

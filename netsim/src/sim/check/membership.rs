@@ -35,13 +35,13 @@ impl MembershipChecker {
 
     /// Records node `n`'s own generation, as the baseline for its next event.
     pub fn record_generation(&mut self, n: usize, core: &Core) {
-        self.own_generations[n] = core.inspect().generation();
+        self.own_generations[n] = core.inspect().membership().generation();
     }
 
     /// Forgets the view of a node whose process is about to end.
     pub fn on_process_end(&mut self, node: &Node) {
         let latest = self.last_generations.entry(node.id).or_default();
-        *latest = node.core.as_ref().map_or(0, |core| core.inspect().generation()).max(*latest);
+        *latest = node.core.as_ref().map_or(0, |core| core.inspect().membership().generation()).max(*latest);
         self.histories[node.index].clear();
     }
 
@@ -50,10 +50,10 @@ impl MembershipChecker {
         let Some(core) = nodes[n].core.as_ref() else { return };
         // A "down" decision belongs to the generation that `n` had before this event. If the event
         // made `n` rejoin, the decision no longer counts.
-        let (own_generation, previous_generation) = (core.inspect().generation(), self.own_generations[n]);
+        let (own_generation, previous_generation) = (core.inspect().membership().generation(), self.own_generations[n]);
         // Read the current state, because the notice may have become outdated within the same
         // event.
-        let Some((generation, liveness)) = core.inspect().member_generation(node) else { return };
+        let Some((generation, liveness)) = core.inspect().membership().member_generation(node) else { return };
         let history = &mut self.histories[n];
         let mut violation = None;
         if up && liveness <= Liveness::Suspect {
@@ -81,26 +81,29 @@ impl MembershipChecker {
         let history = &mut self.histories[n];
         let mut violation = None;
         let mut refuted = false;
-        for member in core.inspect().members() {
-            let Some((generation, liveness)) = core.inspect().member_generation(member.node) else { continue };
+        for member in core.inspect().membership().members() {
+            let Some((generation, liveness)) = core.inspect().membership().member_generation(member.node) else {
+                continue;
+            };
             let actual = nodes.index_of(member.node).map(|o| &nodes[o]);
-            let actual = actual.and_then(|node| node.core.as_ref()).map_or(0, |core| core.inspect().generation());
+            let actual =
+                actual.and_then(|node| node.core.as_ref()).map_or(0, |core| core.inspect().membership().generation());
             let actual = self.last_generations.get(&member.node).copied().unwrap_or(0).max(actual);
             refuted |= history.track_suspicion(member.node, generation, liveness);
             violation = violation.or(history.observe(member.node, generation, actual));
         }
-        let alone = core.inspect().live_peer_count() == 0;
+        let alone = core.inspect().membership().live_count() == 0;
         if refuted {
             ctx.coverage.hit("a false suspicion was refuted");
         }
         if violation.is_some() || !alone {
             return ctx.report_for_node(n, violation);
         }
-        let forgotten = history
-            .known_nodes()
-            .find(|node| !core.inspect().is_removed(*node) && core.inspect().member_generation(*node).is_none());
+        let forgotten = history.known_nodes().find(|node| {
+            !core.query().is_removed(*node) && core.inspect().membership().member_generation(*node).is_none()
+        });
         let now = nodes[n].clock.now(ctx.now).mono;
-        let late = core.inspect().next_announcement() > now + MAX_ANNOUNCE_DELAY;
+        let late = core.inspect().membership().next_announce_at() > now + MAX_ANNOUNCE_DELAY;
         if forgotten.is_some() || late {
             ctx.report_violation("M6", || format!("n{n} is isolated and cannot rejoin; forgotten member: {forgotten:?}, next announcement too late: {late}"));
         }

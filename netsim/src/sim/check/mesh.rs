@@ -81,8 +81,8 @@ fn is_usable_backend(ctx: &Context, nodes: &Nodes, net: &Net, n: usize, backend:
     let reachable = is_warmed_up(n) && is_warmed_up(o) && !net.is_cut_any(n, o) && ctx.now >= ctx.disconnected_until;
     // All other nodes reject connections from a removed node.
     let known_running = nodes[n].core.as_ref().is_some_and(|core| {
-        !core.inspect().is_removed(backend.node)
-            && !core.inspect().is_removed(nodes[n].id)
+        !core.query().is_removed(backend.node)
+            && !core.query().is_removed(nodes[n].id)
             && core.inspect().store().task(backend.task).is_some_and(|t| t.desired.is_live())
             && core.inspect().store().status(backend.task).is_some_and(|s| s.phase == TaskPhase::Running)
     });

@@ -184,7 +184,7 @@ impl Checkers {
         let Some(core) = nodes[n].core.as_ref() else { return };
         self.membership.record_generation(n, core);
         if self.lease.term(n).is_some() {
-            self.records.record_leader_voters(ctx.now, core.inspect().voter_set());
+            self.records.record_leader_voters(ctx.now, core.inspect().lease().voter_set());
         }
         let changes = core.change_count();
         if changes != self.progress[n].changes {

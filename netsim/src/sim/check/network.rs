@@ -109,7 +109,7 @@ fn reverse_name(address: Ipv4Addr) -> String {
 /// while it has no pending update, and the core's own table is compared otherwise.
 pub fn stale_table(nodes: &Nodes, node: &Node) -> Option<String> {
     let (n, core) = (node.index, node.core.as_ref()?);
-    let Some(latest) = core.inspect().network_table() else {
+    let Some(latest) = core.query().network_table() else {
         return node.router.is_present.then(|| format!("n{n} has no network table"));
     };
     let table = if node.router.busy_until().is_some() { latest } else { &node.router.table };

@@ -315,7 +315,7 @@ impl RecordChecker {
         let (n, key) = (request.node, &request.key);
         let Some(core) = nodes[n].core.as_ref() else { return };
         let used = self.leader_voters.iter().filter(|(_, used_at)| *used_at >= request.sent_at).map(|(set, _)| set);
-        let voter_sets: Vec<&VoterSet> = used.chain([core.inspect().voter_set()]).collect();
+        let voter_sets: Vec<&VoterSet> = used.chain([core.inspect().lease().voter_set()]).collect();
         // A disk that was destroyed or restored since the request may have had the write.
         let has_write = |voter: &&NodeId| {
             let Some(o) = nodes.index_of(**voter) else { return true };

@@ -85,7 +85,7 @@ fn state_size(world: &World) -> StateSize {
         size = StateSize {
             records: size.records.max(store.len()),
             logs: size.logs.max(store.version_vector().len()),
-            members: size.members.max(core.inspect().members().count()),
+            members: size.members.max(core.inspect().membership().members().count()),
             acks: size.acks.max(store.tracked_acks()),
             disk_bytes: size.disk_bytes.max(disk.iter().map(|(key, value)| key.len() + value.len()).sum()),
         };

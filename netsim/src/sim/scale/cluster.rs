@@ -115,7 +115,7 @@ impl BenchCluster {
                 .cluster
                 .nodes
                 .running_cores()
-                .filter(|(_, core)| core.inspect().voter_set().voters.len() >= 3)
+                .filter(|(_, core)| core.inspect().lease().voter_set().voters.len() >= 3)
                 .count()
                 >= 2
         };
@@ -162,11 +162,9 @@ impl BenchCluster {
 
     fn membership_is_complete(&self) -> bool {
         let up = self.world.cluster.nodes.running_cores().count();
-        self.world
-            .cluster
-            .nodes
-            .running_cores()
-            .all(|(_, core)| core.inspect().members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up)
+        self.world.cluster.nodes.running_cores().all(|(_, core)| {
+            core.inspect().membership().members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up
+        })
     }
 
     fn all_have_node_records(&self) -> bool {

@@ -32,13 +32,8 @@ pub struct Members {
     rejected_by: BTreeSet<NodeId>,
     /// The other nodes that were removed since the last [`Effect::Ban`].
     not_yet_banned: Vec<NodeId>,
-    /// True if the lease has not received the latest liveness changes.
-    liveness_dirty: bool,
     /// Nodes whose liveness changed since the lease was last updated.
     liveness_changed: BTreeSet<NodeId>,
-    /// The value of [`Membership::removal_count`] when the lease last received the full member
-    /// list.
-    synced_removal_count: Option<u64>,
     suspicions: u64,
     refuted: u64,
 }
@@ -54,9 +49,7 @@ impl Members {
             removed: BTreeSet::new(),
             rejected_by: BTreeSet::new(),
             not_yet_banned: Vec::new(),
-            liveness_dirty: true,
-            liveness_changed: BTreeSet::new(),
-            synced_removal_count: None,
+            liveness_changed: BTreeSet::from([me]),
             suspicions: 0,
             refuted: 0,
         }
@@ -80,7 +73,7 @@ impl Members {
 
     /// Returns the other members that have not been removed, sorted by id.
     pub fn others(&self) -> impl Iterator<Item = Member> {
-        self.detector.members().filter(|m| m.node != self.me && !self.removed.contains(&m.node))
+        self.detector.members()
     }
 
     /// Returns the other members that are alive or suspect, sorted by id.
@@ -88,31 +81,34 @@ impl Members {
         self.others().filter(|m| m.liveness <= Liveness::Suspect).map(|m| m.node)
     }
 
-    /// Returns the liveness of every member that has not been removed, including this node.
-    pub fn liveness(&self) -> BTreeMap<NodeId, Liveness> {
-        let mut all: BTreeMap<NodeId, Liveness> = self.others().map(|m| (m.node, m.liveness)).collect();
-        all.insert(self.me, Liveness::Alive);
-        all
+    /// Returns this node and the other members that have not been removed.
+    pub fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.others().map(|m| m.node).chain([self.me])
+    }
+
+    /// Returns a node's liveness. Another node that is unknown or removed counts as down.
+    pub fn liveness(&self, node: NodeId) -> Liveness {
+        if node == self.me {
+            Liveness::Alive
+        } else {
+            self.detector.member(node).map_or(Liveness::Down, |m| m.liveness)
+        }
+    }
+
+    /// Returns true if the node is alive or suspect.
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        self.liveness(node) <= Liveness::Suspect
     }
 
     /// Returns true unless the node is down. A node whose agent was stopped gracefully is present,
     /// because its containers keep running.
     pub fn is_present(&self, node: NodeId) -> bool {
-        node == self.me || self.detector.member(node).is_some_and(|m| m.liveness != Liveness::Down)
+        self.liveness(node) != Liveness::Down
     }
 
     /// Returns true if a majority of the voters is alive or suspect.
     pub fn has_quorum(&self, voter_set: &VoterSet) -> bool {
-        let is_up = |node: &NodeId| {
-            let live = || self.detector.member(*node).is_some_and(|member| member.liveness <= Liveness::Suspect);
-            *node == self.me || (!self.removed.contains(node) && live())
-        };
-        voter_set.is_majority(voter_set.voters.iter().filter(|voter| is_up(voter)))
-    }
-
-    /// Returns true if too many members are live for a node to push its records to all of them.
-    pub fn is_large_cluster(&self) -> bool {
-        self.detector.is_large_cluster()
+        voter_set.is_majority(voter_set.voters.iter().filter(|voter| self.is_reachable(**voter)))
     }
 
     /// Returns how often this node has suspected another member.
@@ -127,31 +123,21 @@ impl Members {
 
     /// Records a liveness change that the failure detector has reported.
     pub fn liveness_changed(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness) {
-        self.liveness_dirty = true;
         self.liveness_changed.insert(node);
         self.suspicions += u64::from(to == Liveness::Suspect && from != Some(Liveness::Suspect));
         self.refuted += u64::from(to == Liveness::Alive && from == Some(Liveness::Suspect));
     }
 
-    /// Passes liveness changes to the lease. Sends the full member list only at first and after a
-    /// member was removed, because in a large cluster every member may change in quick succession.
-    pub fn update_lease(&mut self, lease: &mut Lease, now: MonoTime) {
-        if !std::mem::take(&mut self.liveness_dirty) {
-            return;
+    /// Passes the members that were added, removed or changed to the lease. Returns true if there
+    /// were any.
+    pub fn update_lease(&mut self, lease: &mut Lease, now: MonoTime) -> bool {
+        let mut changed = std::mem::take(&mut self.liveness_changed);
+        changed.append(&mut self.detector.take_added_or_removed());
+        if !changed.is_empty() {
+            let liveness = |node: NodeId| self.address(node).map(|_| self.liveness(node));
+            lease.update_members(changed.iter().map(|node| (*node, liveness(*node))), now);
         }
-        // New members are also passed incrementally. When thousands of nodes join, sending the full
-        // list for each node would dominate the run time.
-        let mut changed_nodes = std::mem::take(&mut self.liveness_changed);
-        changed_nodes.append(&mut self.detector.take_added());
-        let removal_count = Some(self.detector.removal_count());
-        if std::mem::replace(&mut self.synced_removal_count, removal_count) != removal_count {
-            let live = self.liveness();
-            return lease.set_members(&live, now);
-        }
-        let with_liveness = |node: NodeId| Some((node, self.detector.member(node)?.liveness));
-        let changed: Vec<_> =
-            changed_nodes.into_iter().filter(|n| !self.removed.contains(n)).filter_map(with_liveness).collect();
-        lease.update_members(&changed, now);
+        !changed.is_empty()
     }
 
     /// Returns true if the node is known to be removed from the cluster.
@@ -164,7 +150,6 @@ impl Members {
         let is_new = self.removed.insert(node);
         if is_new && node != self.me {
             self.detector.remove(node);
-            self.liveness_dirty = true;
             self.not_yet_banned.push(node);
         }
         is_new

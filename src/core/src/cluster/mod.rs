@@ -20,7 +20,6 @@ use peer_membership::HeartbeatPeers;
 use peer_model::ids::{ClusterId, NodeId, ObjectId};
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::network::{NetworkSpec, is_node_local};
-use peer_model::node::Liveness;
 use peer_model::object::ObjectKind;
 use peer_model::record::{Key, Record, Term, Value};
 use peer_model::time::MonoTime;
@@ -75,8 +74,7 @@ impl ClusterState {
             return self.lease.held_term(now).map(|term| (self.me(), term));
         }
         // A leader cannot keep its lease if it is down or there is no quorum to renew it.
-        let live = self.members.detector.member(leader.0).is_some_and(|m| m.liveness <= Liveness::Suspect);
-        (live && self.has_quorum()).then_some(leader)
+        (self.members.is_reachable(leader.0) && self.has_quorum()).then_some(leader)
     }
 
     /// Returns true if `node` has stored this node's writes up to `seq`. A member that rejects this
@@ -88,6 +86,12 @@ impl ClusterState {
         let is_covered = |removal: &Record| removal.stamp.author == self.me() && removal.seq <= seq;
         let acked_by_rejection = self.members.was_rejected_by(node) && removal().is_some_and(is_covered);
         acked_by_rejection || self.store.peer_has_writes(node, self.me(), seq)
+    }
+
+    /// Returns true if a majority of the voters is known to have `author`'s writes up to `seq`.
+    pub fn is_on_majority(&self, author: NodeId, seq: u64) -> bool {
+        let voter_set = self.lease.voter_set();
+        voter_set.is_majority(voter_set.voters.iter().filter(|voter| self.store.peer_has_writes(**voter, author, seq)))
     }
 
     /// Returns a node's addresses on the ingress network, or `None` if it cannot use that network.
@@ -171,9 +175,7 @@ impl ClusterState {
         if voters.is_empty() || !voters.iter().all(|v| self.members.is_removed(*v)) {
             return;
         }
-        let live = self.members.liveness();
-        let first = live.iter().find(|(_, l)| **l <= Liveness::Suspect).map(|(node, _)| *node);
-        if first == Some(self.me()) {
+        if self.members.reachable().all(|node| self.me() < node) {
             outbox.warn("all voters were removed: this node forms a new voter set");
             self.lease.replace_removed_voters(now);
         }
@@ -182,8 +184,7 @@ impl ClusterState {
     /// Updates the set of members whose lease messages serve as heartbeats, so that they need not
     /// be probed.
     pub fn update_heartbeat_peers(&mut self, now: MonoTime) {
-        let heartbeat_peers = self.heartbeat_peers(now);
-        self.members.detector.set_heartbeat_peers(heartbeat_peers, now);
+        self.members.detector.set_heartbeat_peers(self.heartbeat_peers(now), now);
     }
 
     /// Returns the members that this node exchanges lease renewals with: all other voters if this

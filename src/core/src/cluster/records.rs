@@ -6,7 +6,7 @@ use peer_model::network::{Attachments, NetworkSettings, NodeBlocks, Subnet, Virt
 use peer_model::node::{NodeDescription, NodeSpec};
 use peer_model::object::Object;
 use peer_model::rebalance::{Moves, RebalancePolicy};
-use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::record::{ClusterSettings, Hlc, Key, RevisionId, Term, Value};
 use peer_model::service::Service;
 use peer_model::task::Task;
 use peer_model::time::WallTime;
@@ -14,6 +14,9 @@ use peer_store::Store;
 
 /// Typed lookups in a [`Store`].
 pub trait StoreExt {
+    /// Returns the cluster's settings, if their record has arrived.
+    fn cluster_settings(&self) -> Option<&ClusterSettings>;
+
     /// Returns the operator's settings for a node, or the defaults if there is no record.
     fn node_spec(&self, node: NodeId) -> NodeSpec;
 
@@ -74,6 +77,10 @@ pub trait StoreExt {
 }
 
 impl StoreExt for Store {
+    fn cluster_settings(&self) -> Option<&ClusterSettings> {
+        if let Value::Cluster(settings) = self.get(&Key::Cluster)? { Some(settings) } else { None }
+    }
+
     fn node_name(&self, node: NodeId) -> &str {
         if let Some(Value::NodeName(name)) = self.get(&Key::NodeName(node)) { name } else { "" }
     }

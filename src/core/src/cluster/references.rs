@@ -44,13 +44,11 @@ impl<'a> Resolver<'a> {
         Some((files?, networks))
     }
 
-    /// Returns true if the spec refers to the object.
-    pub fn refers_to(&self, spec: &ServiceSpec, kind: ObjectKind, id: ObjectId) -> bool {
+    /// Returns the secrets, configs and networks that a spec refers to.
+    pub fn objects(self, spec: &'a ServiceSpec) -> impl Iterator<Item = (ObjectKind, ObjectId)> {
         let container = &spec.task.container;
-        match kind {
-            ObjectKind::Network => container.networks.iter().any(|n| self.network_id(n) == id),
-            kind => container.files.iter().any(|file| file.kind == kind && file.id.object() == id),
-        }
+        let networks = container.networks.iter().map(move |network| (ObjectKind::Network, self.network_id(network)));
+        container.files.iter().map(|file| (file.kind, file.id.object())).chain(networks)
     }
 
     /// Returns the keys of the records that [`Resolver::resolve`] can read for a task on `node`.

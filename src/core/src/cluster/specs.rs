@@ -7,7 +7,7 @@ use peer_model::record::RevisionId;
 use peer_model::spec::{self, ServiceSpec, VolumeClaim};
 use peer_model::task::Task;
 use peer_store::Store;
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
 /// The parsed spec of each revision. A spec is loaded as soon as its record arrives.
@@ -19,7 +19,7 @@ pub struct SpecCache {
 }
 
 impl SpecCache {
-    /// Returns a spec that is already loaded.
+    /// Returns the parsed spec of a revision, or `None` if its record is missing or invalid.
     pub fn get(&self, id: RevisionId) -> Option<&Arc<ServiceSpec>> {
         self.specs.get(&id)
     }
@@ -29,42 +29,23 @@ impl SpecCache {
         &self.specs
     }
 
-    /// Returns the parsed spec of a revision, or `None` if its record is missing or invalid. Logs a
-    /// warning if it is invalid.
+    /// Parses the spec of a new revision, or marks that of a deleted one for [`SpecCache::prune`].
     ///
     /// Specs are validated before they are written, so an invalid spec comes from a newer version
     /// or a malicious node. The service of such a spec is left unchanged.
-    pub fn load(
-        &mut self,
-        service: ServiceId,
-        id: RevisionId,
-        store: &Store,
-        outbox: &mut Outbox,
-    ) -> Option<Arc<ServiceSpec>> {
-        if let Some(spec) = self.specs.get(&id) {
-            return Some(spec.clone());
-        }
-        let parsed = spec::parse(&store.revision(service, id)?.spec_json);
-        match parsed {
-            Ok(spec) => {
-                let spec = Arc::new(spec);
-                self.specs.insert(id, spec.clone());
-                Some(spec)
-            }
-            Err(error) => {
-                outbox.warn(format!("cannot parse a revision of service {service}: {error}"));
-                None
+    pub fn revision_changed(&mut self, service: ServiceId, id: RevisionId, store: &Store, outbox: &mut Outbox) {
+        let Some(revision) = store.revision(service, id) else { return self.deleted.push((service, id)) };
+        if let Entry::Vacant(entry) = self.specs.entry(id) {
+            match spec::parse(&revision.spec_json) {
+                Ok(spec) => _ = entry.insert(Arc::new(spec)),
+                Err(error) => outbox.warn(format!("cannot parse a revision of service {service}: {error}")),
             }
         }
     }
 
-    /// Loads the spec of a new revision, or marks that of a deleted one for [`SpecCache::prune`].
-    pub fn revision_changed(&mut self, service: ServiceId, id: RevisionId, store: &Store, outbox: &mut Outbox) {
-        if store.revision(service, id).is_some() {
-            self.load(service, id, store, outbox);
-        } else {
-            self.deleted.push((service, id));
-        }
+    /// Returns the name of a task's service. Once the service is removed, only the spec has it.
+    pub fn service_name<'a>(&'a self, service: ServiceId, revision: RevisionId, store: &'a Store) -> Option<&'a str> {
+        store.service(service).map(|service| service.name.as_str()).or_else(|| Some(&self.get(revision)?.name))
     }
 
     /// Returns the volumes that a task claims. See [`ServiceSpec::volume_claims`].

@@ -44,11 +44,6 @@ impl EventBuilder {
         }
     }
 
-    /// Returns the number of attributes.
-    pub fn attribute_count(&self) -> usize {
-        self.attributes.len()
-    }
-
     /// Completes the event with the time at which it was observed.
     pub fn build(self, at: WallTime) -> ClusterEvent {
         let Self { kind, action, id, attributes } = self;

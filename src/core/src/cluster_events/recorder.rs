@@ -11,15 +11,15 @@ use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ObjectId, PublicId, ServiceId, TaskId};
 use peer_model::node::{Availability, EngineState, Liveness, NodeDescription};
 use peer_model::object::ObjectKind;
-use peer_model::record::{Hlc, Key, RevisionId, Term, Value};
+use peer_model::record::{Hlc, Key, RevisionId, Term};
 use peer_model::rollout::Rollout;
 use peer_model::spec::Mode;
 use peer_model::task::{DesiredState, Slot, TaskPhase};
 use peer_model::time::Now;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of queued events. When the queue is full, the oldest event is dropped.
-const MAX_QUEUED_EVENTS: usize = 4_096;
+/// Maximum number of events that one call returns. The oldest events are dropped.
+const MAX_EVENTS: usize = 4_096;
 
 // The names of the attributes that carry an old and a new value.
 const AVAILABILITY: [&str; 2] = ["availability.old", "availability.new"];
@@ -51,7 +51,6 @@ pub struct EventRecorder {
     /// Since when `leader` has held the lease.
     leader_since: StartTime,
     voters: BTreeSet<NodeId>,
-    queue: VecDeque<ClusterEvent>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -103,7 +102,6 @@ impl EventRecorder {
             leader: None,
             leader_since: StartTime { at: now.wall, is_exact: false },
             voters: cluster.lease.voter_set().voters.clone(),
-            queue: VecDeque::new(),
         }
     }
 
@@ -141,9 +139,10 @@ impl EventRecorder {
             _ => true,
         };
         let (first, later): (Vec<Key>, Vec<Key>) = changed_keys.into_iter().partition(is_reported_first);
+        let mut events = Vec::new();
         for key in first.into_iter().chain(later) {
             let is_new = cluster.store.record(&key).is_none_or(|record| record.latest_timestamp() > self.started_at);
-            let events = match key {
+            let mut of_key = match key {
                 Key::NodeDescription(id) | Key::NodeSpec(id) => self.node_events(cluster, id),
                 Key::Service(id) | Key::Revision(id, _) => self.service_events(cluster, id),
                 Key::Rollout(id) => self.rollout_events(cluster, id),
@@ -157,38 +156,24 @@ impl EventRecorder {
                 Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork | Key::RemovedNodes(_) => Vec::new(),
             };
             if is_new {
-                events.into_iter().for_each(|event| self.push(event.build(now.wall)));
+                events.append(&mut of_key);
             }
         }
-        let mut events = Vec::new();
         for node in std::mem::take(&mut self.changed_nodes) {
             events.append(&mut self.node_events(cluster, node));
         }
         events.append(&mut self.lease_events(cluster, leader, now));
-        events.into_iter().for_each(|event| self.push(event.build(now.wall)));
-        self.queue.drain(..).collect()
-    }
-
-    fn push(&mut self, event: ClusterEvent) {
-        if self.queue.len() == MAX_QUEUED_EVENTS {
-            self.queue.pop_front();
-        }
-        self.queue.push_back(event);
+        let excess = events.len().saturating_sub(MAX_EVENTS);
+        events.into_iter().skip(excess).map(|event| event.build(now.wall)).collect()
     }
 
     fn node_events(&mut self, cluster: &ClusterState, id: NodeId) -> Vec<EventBuilder> {
         let node_spec = cluster.store.node_spec(id);
-        let description = match cluster.store.get(&Key::NodeDescription(id)) {
-            Some(Value::NodeDescription(description)) if !cluster.members.is_removed(id) && !node_spec.removed => {
-                description
-            }
-            _ => {
-                let removed = self.nodes.remove(&id);
-                return removed
-                    .map(|old| EventBuilder::new(ClusterEventKind::Node, "remove", id).with("name", old.name))
-                    .into_iter()
-                    .collect();
-            }
+        let is_removed = cluster.members.is_removed(id) || node_spec.removed;
+        let Some(description) = cluster.store.description(id).filter(|_| !is_removed) else {
+            let removal =
+                |old: NodeSnapshot| EventBuilder::new(ClusterEventKind::Node, "remove", id).with("name", old.name);
+            return self.nodes.remove(&id).map(removal).into_iter().collect();
         };
         let state = Some(node_state(cluster, description));
         let current = |state| NodeSnapshot {
@@ -211,17 +196,15 @@ impl EventRecorder {
             return vec![EventBuilder::new(ClusterEventKind::Node, "create", id).with("name", &description.hostname)];
         };
         let current = current(if old.state.is_none() { known_state(state) } else { state });
-        if current == old {
-            return Vec::new();
-        }
-        let old_state = if old.state.is_none() { current.state } else { old.state };
-        let event = EventBuilder::new(ClusterEventKind::Node, "update", id)
-            .with("name", &description.hostname)
-            .with_change(AVAILABILITY, Some(old.availability.as_str()), Some(current.availability.as_str()))
-            .with_change(STATE, old_state, current.state);
-        let is_unchanged = event.attribute_count() <= 1 && current.labels == old.labels && current.name == old.name;
+        let old = NodeSnapshot { state: old.state.or(current.state), ..old };
+        let event = (current != old).then(|| {
+            EventBuilder::new(ClusterEventKind::Node, "update", id)
+                .with("name", &description.hostname)
+                .with_change(AVAILABILITY, Some(old.availability.as_str()), Some(current.availability.as_str()))
+                .with_change(STATE, old.state, current.state)
+        });
         self.nodes.insert(id, current);
-        if is_unchanged { Vec::new() } else { vec![event] }
+        event.into_iter().collect()
     }
 
     fn service_events(&mut self, cluster: &ClusterState, id: ServiceId) -> Vec<EventBuilder> {
@@ -416,23 +399,17 @@ fn hostname_or_empty(cluster: &ClusterState, id: NodeId) -> String {
 
 /// Returns the node's state as Docker's API names it.
 fn node_state(cluster: &ClusterState, description: &NodeDescription) -> &'static str {
-    let liveness = if description.id == cluster.me() {
-        Some(Liveness::Alive)
-    } else {
-        cluster.members.detector.member(description.id).map(|member| member.liveness)
-    };
-    match (liveness, &description.engine) {
-        (None | Some(Liveness::Down), _) => "down",
-        (Some(Liveness::Away), _) => "disconnected",
-        (Some(Liveness::Alive | Liveness::Suspect), EngineState::Ready) => "ready",
-        (Some(Liveness::Alive | Liveness::Suspect), EngineState::Unknown | EngineState::Unreachable(_)) => "unknown",
+    match (cluster.members.liveness(description.id), &description.engine) {
+        (Liveness::Down, _) => "down",
+        (Liveness::Away, _) => "disconnected",
+        (Liveness::Alive | Liveness::Suspect, EngineState::Ready) => "ready",
+        (Liveness::Alive | Liveness::Suspect, EngineState::Unknown | EngineState::Unreachable(_)) => "unknown",
     }
 }
 
 fn task_event(cluster: &ClusterState, action: &'static str, id: TaskId, task: &TaskSnapshot) -> EventBuilder {
     let spec = cluster.specs.get(task.revision);
-    let service = cluster.store.service(task.service).map(|service| service.name.clone());
-    let service = service.or_else(|| spec.map(|spec| spec.name.clone())).unwrap_or_default();
+    let service = cluster.specs.service_name(task.service, task.revision, &cluster.store).unwrap_or_default();
     let node = task.node.map(|node| hostname_or_empty(cluster, node)).unwrap_or_default();
     let name = match task.slot {
         Slot::Replica(slot) => format!("{service}.{slot}"),

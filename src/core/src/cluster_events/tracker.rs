@@ -15,8 +15,6 @@ const MAX_RECENT_TASKS: usize = 2_048;
 pub struct ChangeTracker {
     started: WallTime,
     count: u64,
-    /// The value of `count` at the last call of [`ChangeTracker::take_activity`].
-    reported_count: u64,
     /// The task of each of the latest changes, back to the last change of anything else. Empty
     /// unless event recording is enabled.
     recent_tasks: VecDeque<TaskId>,
@@ -27,7 +25,7 @@ pub struct ChangeTracker {
 impl ChangeTracker {
     /// Creates the tracker of a generation that starts at the given time.
     pub fn new(started: WallTime) -> Self {
-        Self { started, count: 0, reported_count: 0, recent_tasks: VecDeque::new(), recorder: None }
+        Self { started, count: 0, recent_tasks: VecDeque::new(), recorder: None }
     }
 
     /// Returns when this generation started.
@@ -38,11 +36,6 @@ impl ChangeTracker {
     /// Returns the number of changes so far.
     pub fn count(&self) -> u64 {
         self.count
-    }
-
-    /// Returns true if anything has changed since the last call.
-    pub fn take_activity(&mut self) -> bool {
-        std::mem::replace(&mut self.reported_count, self.count) != self.count
     }
 
     /// Counts a change of a record.

@@ -4,16 +4,16 @@
 mod clock_jump;
 mod orphans;
 
-use crate::cluster::Members;
+use crate::cluster::ClusterState;
 use crate::disk;
 use crate::outbox::Outbox;
 use clock_jump::ClockJumpDetector;
 use orphans::OrphanTracker;
 use peer_model::ids::NodeId;
 use peer_model::time::{MonoTime, Now, WallTime};
-use peer_model::voter_set::VoterSet;
 use peer_model::wire::codec;
-use peer_store::Store;
+use rand::rngs::ChaCha8Rng;
+use rand::seq::IndexedRandom;
 use std::time::Duration;
 
 /// The interval between two runs.
@@ -32,8 +32,6 @@ pub struct Housekeeping {
     clock_jumps: ClockJumpDetector,
     /// The encoded member table that was last written to disk.
     members_persisted: Vec<u8>,
-    /// The member that was last contacted for its acknowledgement of tombstones.
-    last_contacted: Option<NodeId>,
 }
 
 impl Housekeeping {
@@ -45,7 +43,6 @@ impl Housekeeping {
             tombstone_retention,
             clock_jumps: ClockJumpDetector::new(now),
             members_persisted: Vec::new(),
-            last_contacted: None,
         }
     }
 
@@ -54,35 +51,26 @@ impl Housekeeping {
         self.next_run
     }
 
-    /// Persists the member table if it has changed, collects tombstones and schedules the next run.
-    pub fn run(&mut self, store: &mut Store, members: &Members, voter_set: &VoterSet, outbox: &mut Outbox, now: Now) {
+    /// Persists the member table if it has changed, collects garbage and schedules the next run.
+    pub fn run(&mut self, cluster: &mut ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) {
+        let ClusterState { store, specs, members, lease, .. } = cluster;
+        specs.prune(store);
         self.next_run = now.mono + INTERVAL;
         let table = codec::encode(&members.detector.snapshot());
         if table != self.members_persisted {
             self.members_persisted.clone_from(&table);
             outbox.persist(vec![(disk::MEMBERS.to_vec(), Some(table))]);
         }
-        store.set_voters(voter_set.voters.clone());
+        store.set_voters(lease.voter_set().voters.clone());
         if self.clock_jumps.stable_for(now) >= MIN_CLOCK_STABILITY.min(self.tombstone_retention) {
             let nodes: Vec<NodeId> = store.nodes().into_iter().filter(|n| !members.is_removed(*n)).collect();
             store.collect_tombstones(&nodes, self.tombstone_retention, now);
-            self.request_acknowledgement(store, members, now);
-        }
-    }
-
-    /// Starts anti-entropy with one member whose acknowledgement an expired tombstone needs. In a
-    /// large cluster, regular anti-entropy reaches only the neighbors.
-    fn request_acknowledgement(&mut self, store: &mut Store, members: &Members, now: Now) {
-        if !members.is_large_cluster() {
-            return;
-        }
-        let horizon = WallTime(now.wall.0.saturating_sub(self.tombstone_retention.as_millis() as u64));
-        let delaying = store.members_delaying_collection(members.reachable(), horizon);
-        // Each node starts after its own id, so the nodes contact different members.
-        let previous = self.last_contacted.unwrap_or(members.me());
-        self.last_contacted = delaying.iter().find(|node| **node > previous).or(delaying.first()).copied();
-        if let Some(node) = self.last_contacted {
-            store.start_anti_entropy(node);
+            // An expired tombstone needs the acknowledgement of every member, but regular
+            // anti-entropy reaches only the neighbors.
+            let horizon = WallTime(now.wall.0.saturating_sub(self.tombstone_retention.as_millis() as u64));
+            if let Some(node) = store.members_delaying_collection(members.reachable(), horizon).choose(rng) {
+                store.start_anti_entropy(*node);
+            }
         }
     }
 }

@@ -69,11 +69,9 @@ impl ClockCheck {
             return true;
         }
         let seq = std::mem::replace(&mut self.own_seq, store.own_seq());
-        let is_replicated =
-            voter_set.is_majority(voter_set.voters.iter().filter(|v| store.peer_has_writes(**v, me, seq)));
         let has_rejected =
             std::mem::replace(&mut self.rejected_count, store.rejected_count()) != store.rejected_count();
-        if has_rejected || !is_replicated {
+        if has_rejected || !cluster.is_on_majority(me, seq) {
             for voter in voter_set.voters.iter().filter(|voter| **voter != me) {
                 cluster.members.send(*voter, &Message::ClockRequest, outbox);
             }

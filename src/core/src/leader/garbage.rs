@@ -1,8 +1,7 @@
 //! Garbage collection of records that nothing refers to.
 //!
 //! The records of a service are checked whenever an operator changes it. A periodic sweep checks
-//! all records, at most once for each run of the housekeeping. Deleted records leave tombstones,
-//! which every node collects by itself.
+//! all records. Deleted records leave tombstones, which every node collects by itself.
 //!
 //! Invariant: a removed node's id is in a [`Value::RemovedNodes`] list before its removal record is
 //! deleted, and a list is deleted only after its ids are in another list. Both steps are one write,
@@ -27,6 +26,9 @@ use std::time::Duration;
 const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// How long the records of a removed node are kept, so that logs and tasks can still show its name.
 const NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
+/// The minimum interval between two sweeps. Lease renewals wake the leader often enough, so a sweep
+/// needs no deadline of its own.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between two sweeps while no record changes. Records also become garbage with age.
 const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// A list of removed nodes with this many ids is not extended. This bounds the size of each write.
@@ -37,9 +39,8 @@ pub struct GarbageCollector {
     node_retention: Duration,
     /// The services that have changed since the last step.
     changed_services: BTreeSet<ServiceId>,
-    is_sweep_due: bool,
     has_changes_since_sweep: bool,
-    last_sweep: MonoTime,
+    last_sweep: Option<MonoTime>,
 }
 
 /// The result of one step.
@@ -58,9 +59,8 @@ impl GarbageCollector {
         Self {
             node_retention: NODE_RETENTION.min(tombstone_retention),
             changed_services: BTreeSet::new(),
-            is_sweep_due: true,
             has_changes_since_sweep: false,
-            last_sweep: MonoTime(0),
+            last_sweep: None,
         }
     }
 
@@ -72,19 +72,15 @@ impl GarbageCollector {
         }
     }
 
-    /// Makes the next step a sweep, unless the last one was recent and no record has changed.
-    pub fn schedule_sweep(&mut self, now: MonoTime) {
-        self.is_sweep_due |= self.has_changes_since_sweep || now.since(self.last_sweep) >= IDLE_SWEEP_INTERVAL;
-    }
-
     /// Deletes garbage. Returns true if it wrote records.
     ///
     /// The caller must hold the lease in `term` and must have caught up.
     pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
         let (mut garbage, store) = (Garbage::default(), &cluster.store);
         let mut services = std::mem::take(&mut self.changed_services);
-        if std::mem::take(&mut self.is_sweep_due) {
-            (self.has_changes_since_sweep, self.last_sweep) = (false, now.mono);
+        let interval = if self.has_changes_since_sweep { SWEEP_INTERVAL } else { IDLE_SWEEP_INTERVAL };
+        if self.last_sweep.is_none_or(|at| now.mono.since(at) >= interval) {
+            (self.has_changes_since_sweep, self.last_sweep) = (false, Some(now.mono));
             services.extend(store.all_revisions().map(|(service, _)| service));
             services.extend(store.rollouts().map(|r| r.service).chain(store.rebalances().map(|r| r.service)));
             let orphaned = store.statuses().filter(|status| store.task(status.task).is_none());
@@ -206,16 +202,12 @@ impl Garbage {
 
 /// Returns the secrets, configs and networks that a service or a task refers to.
 fn referenced_objects(cluster: &ClusterState) -> BTreeSet<(ObjectKind, ObjectId)> {
-    let (store, mut objects) = (&cluster.store, BTreeSet::new());
+    let store = &cluster.store;
     let of_services = store.services().flat_map(|service| [service.current, store.effective_revision(service)]);
     let of_tasks = store.tasks().filter(|task| task.desired.is_live()).map(|task| task.revision);
     let revisions: BTreeSet<RevisionId> = of_services.chain(of_tasks).collect();
     let resolver = Resolver::new(cluster.id, store);
-    for container in revisions.into_iter().filter_map(|id| Some(&cluster.specs.get(id)?.task.container)) {
-        objects.extend(container.files.iter().map(|file| (file.kind, file.id.object())));
-        objects.extend(container.networks.iter().map(|network| (ObjectKind::Network, resolver.network_id(network))));
-    }
-    objects
+    revisions.into_iter().filter_map(|id| cluster.specs.get(id)).flat_map(|spec| resolver.objects(spec)).collect()
 }
 
 fn is_recent(time: Hlc, retention: Duration, now: Now) -> bool {

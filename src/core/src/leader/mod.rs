@@ -20,10 +20,10 @@ use peer_lease::Lease;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
-use peer_model::record::{Hlc, Key, Stamp, Term, Value};
+use peer_model::record::{Key, Term, Value};
 use peer_model::rollout::Rollout;
-use peer_model::time::{MonoTime, Now, WallTime, earlier_deadline};
-use peer_model::wire::message::{CommittedVersion, Message, PermitRequest};
+use peer_model::time::{MonoTime, Now, earlier_deadline};
+use peer_model::wire::message::Message;
 use peer_network::allocator::Allocator;
 use peer_orchestrator::Orchestrator;
 use peer_store::Store;
@@ -133,7 +133,8 @@ impl Leader {
     pub fn step(&mut self, cluster: &mut ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) -> Step {
         // If the lease is not valid at this instant, make no decisions. A later `Output::Lost` from
         // the lease stops the leader.
-        let Some(state) = self.valid_state(&cluster.lease, now.mono) else { return Step::default() };
+        let state = self.state.as_deref_mut().filter(|state| cluster.lease.held_term(now.mono) == Some(state.term));
+        let Some(state) = state else { return Step::default() };
         let LeaderState { term, voter_sync, clock_check, commits, garbage, planner, permit_issuer, .. } = state;
         if clock_check.is_clock_wrong(cluster, outbox, now.mono) {
             outbox.warn(
@@ -142,61 +143,16 @@ impl Leader {
             cluster.lease.resign(now.mono);
             return Step { progressed: true, responses: Vec::new() };
         }
-        if !voter_sync.is_caught_up() {
-            let me = cluster.me();
-            if !voter_sync.catch_up(me, cluster.lease.voter_set(), &mut cluster.store, now.mono) {
-                return Step::default();
-            }
-            planner.schedule_first_plan(now.mono);
+        if !voter_sync.catch_up(cluster.me(), cluster.lease.voter_set(), &mut cluster.store, now.mono) {
+            return Step::default();
         }
         let mut responses = Vec::new();
         let confirmed = commits.step(*term, cluster, &mut responses, now);
         let voter_change_unblocked = voter_sync.check_baseline(&cluster.store, &mut cluster.lease, now.mono);
-        let mut planned = false;
-        if planner.is_due(now.mono) {
-            let mut decisions = planner.plan(cluster, rng, outbox, now);
-            let any_version = Stamp { term: Term::ZERO, hlc: Hlc(0), author: cluster.me() };
-            for name in std::mem::take(&mut decisions.awaited_volumes) {
-                commits.handle_request(cluster.me(), Key::Volume(name), any_version, now.mono);
-                planned = true;
-            }
-            planned |= decisions.write(&mut cluster.store, now);
-        }
+        let mut planned = planner.is_due(now.mono) && planner.plan(cluster, commits, rng, outbox, now);
         planned |= garbage.step(*term, cluster, now);
         responses.extend(permit_issuer.respond(planner.permits(), cluster, now));
         Step { progressed: confirmed || planned || voter_change_unblocked || !responses.is_empty(), responses }
-    }
-
-    /// Lets the next step search all records for garbage.
-    pub fn schedule_sweep(&mut self, now: MonoTime) {
-        if let Some(state) = &mut self.state {
-            state.garbage.schedule_sweep(now);
-        }
-    }
-
-    /// Records a commit request for a later step, even while the leader is still catching up.
-    pub fn handle_commit_request(&mut self, from: NodeId, key: Key, after: Stamp, now: MonoTime) {
-        if let Some(state) = &mut self.state {
-            state.commits.handle_request(from, key, after, now);
-        }
-    }
-
-    /// Handles the response to a commit request of this node.
-    pub fn handle_committed(&mut self, version: &CommittedVersion) {
-        if let Some(state) = &mut self.state {
-            state.planner.handle_committed(version);
-        }
-    }
-
-    /// Records the time on another node's clock.
-    pub fn handle_clock_response(&mut self, from: NodeId, wall: WallTime, cluster: &ClusterState, now: Now) {
-        if let Some(state) = &mut self.state {
-            state.clock_check.handle_response(from, wall, cluster, now);
-        }
-    }
-
-    fn valid_state(&mut self, lease: &Lease, now: MonoTime) -> Option<&mut LeaderState> {
-        self.state.as_deref_mut().filter(|state| lease.held_term(now) == Some(state.term))
     }
 
     /// Schedules the work that depends on a record.
@@ -253,29 +209,38 @@ impl Leader {
         }
     }
 
-    /// Records a permit request for a later step, even while the leader is still catching up.
-    /// Returns an immediate response if the request lacks the current leadership id.
-    pub fn handle_permit_request(
+    /// Handles a message for the leader. Requests are recorded for a later step, even while the
+    /// leader is still catching up. Returns an immediate response if a permit request lacks the
+    /// current leadership id.
+    pub fn handle_message(
         &mut self,
         from: NodeId,
-        number: u64,
-        leadership_id: u64,
-        requests: Vec<PermitRequest>,
+        message: Message,
         cluster: &ClusterState,
-        now: MonoTime,
+        now: Now,
     ) -> Option<Message> {
-        let LeaderState { planner, permit_issuer, .. } = self.valid_state(&cluster.lease, now)?;
-        if leadership_id != permit_issuer.leadership_id() {
-            return Some(permit_issuer.response(number, Vec::new()));
+        let LeaderState { term, commits, clock_check, planner, permit_issuer, .. } = self.state.as_deref_mut()?;
+        match message {
+            Message::CommitRequest { key, after } => commits.handle_request(from, key, after, now.mono),
+            Message::Committed(version) => planner.handle_committed(&version),
+            Message::ClockResponse { wall } => clock_check.handle_response(from, wall, cluster, now),
+            Message::RequestPermits { number, leadership_id, requests }
+                if cluster.lease.held_term(now.mono) == Some(*term) =>
+            {
+                if leadership_id != permit_issuer.leadership_id() {
+                    return Some(permit_issuer.response(number, Vec::new()));
+                }
+                let is_first = !planner.permits().has_report(from);
+                let mut changed = planner.permits().record_requests(from, number, requests, now.mono)?;
+                if is_first {
+                    // The report also shows that the node's other tasks are not running.
+                    changed.extend(cluster.store.tasks_on(from).map(|task| task.id));
+                }
+                permit_issuer.recheck();
+                changed.into_iter().for_each(|task| planner.record_changed(&Key::TaskStatus(task)));
+            }
+            _ => {}
         }
-        let is_first = !planner.permits().has_report(from);
-        let mut changed = planner.permits().record_requests(from, number, requests, now)?;
-        if is_first {
-            // The report also shows that the node's other tasks are not running.
-            changed.extend(cluster.store.tasks_on(from).map(|task| task.id));
-        }
-        permit_issuer.recheck();
-        changed.into_iter().for_each(|task| planner.record_changed(&Key::TaskStatus(task)));
         None
     }
 }

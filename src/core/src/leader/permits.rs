@@ -125,7 +125,8 @@ fn decide(
         if others.iter().any(|t| may_run_unfenced(t, &spec(t), cluster)) {
             return PermitDecision::Defer(Some(now.mono + UNFENCED_RECHECK_INTERVAL));
         }
-        if !is_task_on_majority(task.id, cluster) {
+        // Every later leader must see the task's record.
+        if !cluster.store.record(&Key::Task(task.id)).is_some_and(|r| cluster.is_on_majority(r.stamp.author, r.seq)) {
             return PermitDecision::Defer(Some(now.mono + REPLICATION_DELAY));
         }
     }
@@ -137,19 +138,8 @@ fn decide(
 /// service required permits. No timeout stops such a task, so the leader waits until the task has
 /// ended or its node is down.
 fn may_run_unfenced(task: &Task, spec: &ServiceSpec, cluster: &ClusterState) -> bool {
-    let down =
-        |node: NodeId| node != cluster.me() && (cluster.members.is_removed(node) || !cluster.members.is_present(node));
     spec.task.container.stop_after_disconnect.is_none()
         && task.desired != DesiredState::Ready
-        && task.node.is_some_and(|node| !down(node))
+        && task.node.is_some_and(|node| cluster.members.is_present(node))
         && !cluster.store.status_of(task).is_some_and(|s| s.has_ended())
-}
-
-/// Returns true if a majority of the voters has stored the task's record, so every later leader
-/// will see it.
-fn is_task_on_majority(task: TaskId, cluster: &ClusterState) -> bool {
-    let Some(record) = cluster.store.record(&Key::Task(task)) else { return false };
-    let voter_set = cluster.lease.voter_set();
-    let has_record = |voter: &&NodeId| cluster.store.peer_has_writes(**voter, record.stamp.author, record.seq);
-    voter_set.is_majority(voter_set.voters.iter().filter(has_record))
 }

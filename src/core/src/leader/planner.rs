@@ -1,5 +1,6 @@
 //! Planning: runs the orchestrator and the address allocator, and turns their changes into writes.
 
+use super::commits::Commits;
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::io::Notice;
@@ -9,8 +10,8 @@ use crate::planning::{self, node_infos};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::invariants;
 use peer_model::object::ObjectKind;
-use peer_model::rebalance::{Moves, Rebalance};
-use peer_model::record::{Key, Stamp, Term, Value};
+use peer_model::rebalance::Moves;
+use peer_model::record::{Hlc, Key, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::spec::ServiceSpec;
 use peer_model::time::{MonoTime, Now, earlier_deadline};
@@ -21,12 +22,11 @@ use peer_scheduler::NodeInfo;
 use peer_store::Store;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The minimum delay before a plan that runs on a timer, so that close deadlines share one plan.
-const PLAN_DEBOUNCE: Duration = Duration::from_millis(5);
 /// The pause after a plan that changed something, so that the next plan handles a batch of changes.
+/// Timers that are closer than this also share one plan.
 const COOLDOWN: Duration = Duration::from_millis(2);
 /// The additional pause for each task that a plan has visited. It leaves time for other work.
 const COOLDOWN_PER_TASK: Duration = Duration::from_micros(4);
@@ -48,40 +48,15 @@ pub struct Planner {
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
 }
 
-/// The writes that result from one plan.
-#[must_use]
-pub struct Decisions {
-    term: Term,
-    /// Changes of the records that only a leader writes. They are written under its term.
-    changes: Vec<(Key, Option<Value>)>,
-    /// Deletions of records that other nodes write, such as statuses and revisions.
-    deletions: Vec<(Key, Option<Value>)>,
-    /// Changes of ordered records. They are written as proposals, like the changes of operators.
-    proposals: Vec<(Key, Option<Value>)>,
-    /// The volumes whose bindings must be committed before a task can start.
-    pub awaited_volumes: BTreeSet<String>,
-}
-
-impl Decisions {
-    /// Writes the decisions to the store. Returns true if there were any.
-    pub fn write(self, store: &mut Store, now: Now) -> bool {
-        let wrote = !self.changes.is_empty() || !self.deletions.is_empty() || !self.proposals.is_empty();
-        store.propose(self.proposals, now);
-        store.write(self.changes, self.term, now);
-        store.write(self.deletions, Term::ZERO, now);
-        wrote
-    }
-}
-
 impl Planner {
-    /// Creates a planner that has no plan scheduled.
+    /// Creates a planner whose first plan is due.
     pub fn new(term: Term, orchestrator: Orchestrator, allocator: Allocator, rebalance_delay: Duration) -> Self {
         Self {
             orchestrator,
             allocator,
             changed_records: None,
             term,
-            plan_at: None,
+            plan_at: Some(MonoTime(0)),
             cooldown_until: MonoTime(0),
             rebalance_delay,
             committed_volumes: BTreeMap::new(),
@@ -119,11 +94,6 @@ impl Planner {
     /// Returns true if a plan is due, or waits only for the end of the cooldown.
     pub fn is_pending(&self, now: MonoTime) -> bool {
         self.is_due(now.max(self.cooldown_until))
-    }
-
-    /// Schedules the term's first plan for `now`.
-    pub fn schedule_first_plan(&mut self, now: MonoTime) {
-        self.plan_at = Some(now);
     }
 
     /// Schedules a plan of whatever depends on this record.
@@ -171,8 +141,16 @@ impl Planner {
         self.plan_at = Some(self.plan_at.map_or(self.cooldown_until, |at| at.min(self.cooldown_until)));
     }
 
-    /// Runs a plan, schedules the next one and logs changes of rollout states.
-    pub fn plan(&mut self, cluster: &ClusterState, rng: &mut ChaCha8Rng, outbox: &mut Outbox, now: Now) -> Decisions {
+    /// Runs a plan, writes its changes and schedules the next one. Requests the commitment of the
+    /// bindings that tasks wait for. Returns true if it wrote or requested anything.
+    pub fn plan(
+        &mut self,
+        cluster: &mut ClusterState,
+        commits: &mut Commits,
+        rng: &mut ChaCha8Rng,
+        outbox: &mut Outbox,
+        now: Now,
+    ) -> bool {
         let nodes = self.nodes.take().unwrap_or_else(|| node_infos(cluster));
         let mut rng = ChaCha8Rng::seed_from_u64(rng.random());
         let shortages = self.allocator.shortages().clone();
@@ -185,18 +163,15 @@ impl Planner {
         self.cooldown_until =
             now.mono + pause + COOLDOWN_PER_TASK * u32::try_from(plan.visited_tasks).unwrap_or(u32::MAX);
         let timer = earlier_deadline(plan.wake_at, Some(self.orchestrator.next_rebalance_check()));
-        self.plan_at = timer.map(|at| at.max(now.mono + PLAN_DEBOUNCE));
+        self.plan_at = timer.map(|at| at.max(self.cooldown_until).max(now.mono + COOLDOWN));
         let changed_records = self.changed_records.replace(ChangedRecords::default()).filter(|_| !plan.is_resync);
         let mut changes =
             addresses::allocate(&mut self.allocator, cluster, changed_records, &mut plan.changes, now.wall);
-        if plan.wake_at.is_some_and(|at| at <= now.mono) {
-            // Some services are still due.
-            self.plan_at = None;
-            self.schedule();
-        }
         if *self.allocator.shortages() != shortages {
             self.cluster_changed();
         }
+        // Statuses belong to other nodes, so their deletions have no term. Changes of ordered records
+        // are proposals, like the changes of operators.
         let (mut deletions, mut proposals) = (Vec::new(), Vec::new());
         for change in plan.changes {
             match change {
@@ -233,11 +208,19 @@ impl Planner {
                     if moves > 0 && cluster.store.moves(service).is_none_or(Moves::is_empty) {
                         outbox.notice(Notice::RebalanceStarted { service, moves });
                     }
-                    proposals.push(rebalance_write(rebalance));
+                    proposals.push((Key::Rebalance(service), Some(Value::Rebalance(rebalance))));
                 }
             }
         }
-        Decisions { term: self.term, changes, deletions, proposals, awaited_volumes: plan.awaited_volumes }
+        let any_version = Stamp { term: Term::ZERO, hlc: Hlc(0), author: cluster.me() };
+        for name in &plan.awaited_volumes {
+            commits.handle_request(cluster.me(), Key::Volume(name.clone()), any_version, now.mono);
+        }
+        let seq = cluster.store.own_seq();
+        cluster.store.propose(proposals, now);
+        cluster.store.write(changes, self.term, now);
+        cluster.store.write(deletions, Term::ZERO, now);
+        cluster.store.own_seq() != seq || !plan.awaited_volumes.is_empty()
     }
 
     fn reconcile_input<'a>(
@@ -280,10 +263,6 @@ impl Planner {
         let changes = plan.changes.iter().map(|change| format!("{change:?}"));
         changes.chain(writes.iter().map(|write| format!("{write:?}"))).collect()
     }
-}
-
-fn rebalance_write(rebalance: Rebalance) -> (Key, Option<Value>) {
-    (Key::Rebalance(rebalance.service), Some(Value::Rebalance(rebalance)))
 }
 
 fn log_rollout_state(rollout: &Rollout, store: &Store, outbox: &mut Outbox) {

@@ -10,9 +10,9 @@ use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_model::engine::ContainerOwner;
-use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
+use peer_model::ids::{ClusterId, NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::record::{Key, RevisionId, Term, Value};
+use peer_model::record::{Key, Term, Value};
 use peer_model::spec::PublishMode;
 use peer_model::task::TaskStatus;
 use peer_model::time::{MonoTime, Now};
@@ -32,8 +32,8 @@ pub struct LocalTasks {
     pub worker: Worker,
     cluster: ClusterId,
     me: NodeId,
-    /// Statuses that are not yet written to the store.
-    unwritten_statuses: Vec<TaskStatus>,
+    /// The latest status of each task, if it is not yet written to the store.
+    unwritten_statuses: BTreeMap<TaskId, TaskStatus>,
     /// The end of [`SYNC_TIMEOUT`]. `None` once the records are current or the time has passed.
     sync_deadline: Option<MonoTime>,
     /// The tasks that [`LocalTasks::assign_changed`] must update, in the order of the changes.
@@ -41,9 +41,7 @@ pub struct LocalTasks {
     /// The keys that each local task's assignment depends on, besides the task's own key.
     inputs: BTreeMap<TaskId, Vec<Key>>,
     /// The inverse of `inputs`.
-    dependents: BTreeMap<Key, BTreeSet<TaskId>>,
-    /// The effective revision of each service when its tasks were last updated.
-    effective_revisions: BTreeMap<ServiceId, RevisionId>,
+    dependents: BTreeSet<(Key, TaskId)>,
     served_ports: ServedPortsIndex,
 }
 
@@ -54,12 +52,11 @@ impl LocalTasks {
             worker,
             cluster: owner.cluster,
             me: owner.node,
-            unwritten_statuses: Vec::new(),
+            unwritten_statuses: BTreeMap::new(),
             sync_deadline: Some(now + SYNC_TIMEOUT),
             changed: Vec::new(),
             inputs: BTreeMap::new(),
-            dependents: BTreeMap::new(),
-            effective_revisions: BTreeMap::new(),
+            dependents: BTreeSet::new(),
             served_ports: ServedPortsIndex::default(),
         }
     }
@@ -71,11 +68,10 @@ impl LocalTasks {
 
     /// Allows containers to start, because this node has current records or has waited long enough
     /// for them.
-    pub fn end_sync_wait(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+    pub fn end_sync_wait(&mut self, store: &Store, specs: &SpecCache, now: Now) {
         self.sync_deadline = None;
-        for task in store.tasks_on(self.me).filter(|task| task.desired.is_live()) {
-            self.assign(task.id, store, specs, outbox, now);
-        }
+        self.changed.extend(store.tasks_on(self.me).filter(|task| task.desired.is_live()).map(|task| task.id));
+        self.assign_changed(store, specs, now);
     }
 
     /// Marks the tasks that depend on a changed record for [`LocalTasks::assign_changed`].
@@ -89,55 +85,35 @@ impl LocalTasks {
                 self.served_ports.task_changed(id, store);
                 self.restore_status(id, store);
             }
-            Key::Service(id) => self.service_changed(id, store),
             // The claimed volumes depend on the effective revision, which a rollback changes.
-            Key::Rollout(id) => {
-                let effective = store.service(id).map(|service| store.effective_revision(service));
-                if effective != self.effective_revisions.get(&id).copied() {
-                    self.service_changed(id, store);
-                }
-            }
-            Key::Revision(id, _) => {
+            Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _) if store.service(id).is_some() => {
+                self.mark_dependents(&Key::Service(id));
                 self.mark_dependents(key);
-                self.service_changed(id, store);
             }
+            // The tasks of a removed service keep their ports, so that they are deregistered.
+            Key::Service(_) => {}
             _ => self.mark_dependents(key),
         }
     }
 
-    fn service_changed(&mut self, id: ServiceId, store: &Store) {
-        // The tasks of a removed service keep their ports, so that they are deregistered.
-        let Some(service) = store.service(id) else {
-            self.effective_revisions.remove(&id);
-            return;
-        };
-        self.effective_revisions.insert(id, store.effective_revision(service));
-        self.mark_dependents(&Key::Service(id));
-    }
-
     fn mark_dependents(&mut self, key: &Key) {
-        self.changed.extend(self.dependents.get(key).into_iter().flatten());
+        let from_key = self.dependents.range((key.clone(), TaskId::from_u128(0))..);
+        self.changed.extend(from_key.take_while(|(input, _)| input == key).map(|(_, task)| task));
     }
 
     /// Updates the marked tasks. Call it after [`LocalTasks::record_changed`] has seen all changes.
-    pub fn assign_changed(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+    pub fn assign_changed(&mut self, store: &Store, specs: &SpecCache, now: Now) {
         let mut assigned = BTreeSet::new();
         for id in std::mem::take(&mut self.changed).into_iter().filter(|id| assigned.insert(*id)) {
-            self.assign(id, store, specs, outbox, now);
+            self.assign(id, store, specs, now);
         }
     }
 
     fn set_inputs(&mut self, id: TaskId, keys: Vec<Key>) {
         for key in self.inputs.remove(&id).unwrap_or_default() {
-            let Some(tasks) = self.dependents.get_mut(&key) else { continue };
-            tasks.remove(&id);
-            if tasks.is_empty() {
-                self.dependents.remove(&key);
-            }
+            self.dependents.remove(&(key, id));
         }
-        for key in &keys {
-            self.dependents.entry(key.clone()).or_default().insert(id);
-        }
+        self.dependents.extend(keys.iter().map(|key| (key.clone(), id)));
         if !keys.is_empty() {
             self.inputs.insert(id, keys);
         }
@@ -158,21 +134,9 @@ impl LocalTasks {
         })
     }
 
-    /// Restores the tasks from the records that earlier generations persisted.
-    pub fn restore(&mut self, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
-        store.tasks().for_each(|task| self.served_ports.task_changed(task.id, store));
-        for task in store.tasks_on(self.me) {
-            self.assign(task.id, store, specs, outbox, now);
-        }
-        // A task that was removed while the agent was stopped may still have a container here.
-        for task in store.deleted_tasks() {
-            self.worker.remove_task(task, now);
-        }
-    }
-
     /// Passes a task to the worker if it is assigned to this node. Otherwise removes it from the
     /// worker.
-    fn assign(&mut self, id: TaskId, store: &Store, specs: &mut SpecCache, outbox: &mut Outbox, now: Now) {
+    fn assign(&mut self, id: TaskId, store: &Store, specs: &SpecCache, now: Now) {
         let Some(task) = store.task(id).filter(|task| task.node == Some(self.me)) else {
             self.set_inputs(id, Vec::new());
             // A later leader may have overridden an assignment to this node that it had not
@@ -185,12 +149,8 @@ impl LocalTasks {
         let revision = store.revision(task.service, task.revision);
         let auth = revision.and_then(|r| r.registry_auth.clone());
         let task = task.clone();
-        let spec = specs.load(task.service, task.revision, store, outbox);
-        let service_name = match (store.service(task.service), &spec) {
-            (Some(service), _) => service.name.clone(),
-            (None, Some(spec)) => spec.name.clone(),
-            (None, None) => String::new(),
-        };
+        let spec = specs.get(task.revision).cloned();
+        let service_name = specs.service_name(task.service, task.revision, store).unwrap_or_default().to_owned();
         let published = store.service(task.service).map(|s| s.ports.as_slice());
         let ingress = published.unwrap_or_default().iter().any(|p| p.mode == PublishMode::Ingress);
         // The task's record can arrive before the service's.
@@ -239,7 +199,7 @@ impl LocalTasks {
 
     /// Queues a status from the worker for [`LocalTasks::write_statuses`].
     pub fn queue_status(&mut self, status: TaskStatus) {
-        self.unwritten_statuses.push(status);
+        self.unwritten_statuses.insert(status.task, status);
     }
 
     /// Writes a local task's status again if it was deleted or overwritten. A leader deletes a
@@ -251,38 +211,24 @@ impl LocalTasks {
             && store.task(id).is_some_and(|t| t.node == Some(self.me))
             && let Some(status) = self.worker.status(id).filter(|status| store.status(id) != Some(status))
         {
-            self.unwritten_statuses.push(status.clone());
+            self.queue_status(status.clone());
         }
     }
 
     /// Writes the queued statuses to the store and logs them.
     pub fn write_statuses(&mut self, store: &mut Store, outbox: &mut Outbox, now: Now) {
-        if self.unwritten_statuses.is_empty() {
-            return;
-        }
-        // Write only the latest status of each task, because it would overwrite the earlier ones.
-        let latest: BTreeMap<TaskId, TaskStatus> =
-            self.unwritten_statuses.drain(..).map(|status| (status.task, status)).collect();
-        let changes: Vec<_> = latest
-            .into_values()
-            .filter(|status| store.task(status.task).is_some() && store.status(status.task) != Some(status))
-            .map(|status| (Key::TaskStatus(status.task), Some(Value::TaskStatus(status))))
-            .collect();
-        for (_, value) in &changes {
-            if let Some(Value::TaskStatus(status)) = value {
-                let before = store.status(status.task);
-                // Changes of other fields, such as timestamps, are not worth logging.
-                if before
-                    .is_some_and(|b| (b.attempt, b.phase, &b.error) == (status.attempt, status.phase, &status.error))
-                {
-                    continue;
-                }
-                let (task, phase, error) = (status.task, status.phase.as_str(), status.error.clone());
-                outbox.notice(Notice::TaskStatus { task, phase, error });
+        let mut changes = Vec::new();
+        for (task, status) in std::mem::take(&mut self.unwritten_statuses) {
+            let before = store.status(task);
+            if store.task(task).is_none() || before == Some(&status) {
+                continue;
             }
+            // Changes of other fields, such as timestamps, are not worth logging.
+            if before.is_none_or(|b| (b.attempt, b.phase, &b.error) != (status.attempt, status.phase, &status.error)) {
+                outbox.notice(Notice::TaskStatus { task, phase: status.phase.as_str(), error: status.error.clone() });
+            }
+            changes.push((Key::TaskStatus(task), Some(Value::TaskStatus(status))));
         }
-        if !changes.is_empty() {
-            store.write(changes, Term::ZERO, now);
-        }
+        store.write(changes, Term::ZERO, now);
     }
 }

@@ -10,7 +10,6 @@ use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::REBALANCE_DELAY;
-use peer_model::node::Liveness;
 use peer_model::object::FileRef;
 use peer_model::rebalance::Moves;
 use peer_model::rollout::Rollout;
@@ -23,10 +22,9 @@ use std::collections::BTreeMap;
 
 /// Returns the scheduler's view of every node that has a description.
 pub fn node_infos(cluster: &ClusterState) -> BTreeMap<NodeId, NodeInfo> {
-    let liveness_by_node = cluster.members.liveness();
     let info = |id: NodeId| {
         let description = cluster.store.description(id)?.clone();
-        let liveness = liveness_by_node.get(&id).copied().unwrap_or(Liveness::Down);
+        let liveness = cluster.members.liveness(id);
         Some((id, NodeInfo { id, description, spec: cluster.store.node_spec(id), liveness }))
     };
     cluster.store.nodes().into_iter().filter_map(info).collect()

@@ -11,12 +11,12 @@ use crate::routing::Routes;
 use peer_model::engine::OpId;
 use peer_model::ids::{ID_TEXT_LEN, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{INGRESS_NETWORK, NetworkSupport, OverlayAttachment};
-use peer_model::node::{EngineState, Liveness};
+use peer_model::node::EngineState;
 use peer_model::object::{Object, ObjectKind};
 use peer_model::rebalance::Moves;
 use peer_model::record::{Key, Record, RevisionId, Term, Value};
 use peer_model::service::{Revision, Service};
-use peer_model::spec::{self, Mode, ServiceSpec};
+use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{Now, WallTime};
 use peer_model::volume::{VolumeBinding, waiting_reason};
@@ -147,7 +147,7 @@ impl<'a> Query<'a> {
     }
 
     fn unavailability(&self, node: NodeId) -> Option<&'static str> {
-        if !self.cluster.members.is_present(node) || self.cluster.members.is_removed(node) {
+        if !self.cluster.members.is_present(node) {
             return Some("node down");
         }
         let engine = &self.cluster.store.description(node)?.engine;
@@ -197,10 +197,7 @@ impl<'a> Query<'a> {
     fn service_view(&self, service: &Service, counts: &TaskCounts) -> Option<ServiceView> {
         let effective = self.cluster.store.effective_revision(service);
         let revision = self.cluster.store.revision(service.id, effective)?;
-        let spec = match self.cluster.specs.get(effective) {
-            Some(spec) => spec.clone(),
-            None => Arc::new(spec::parse(&revision.spec_json).ok()?),
-        };
+        let spec = self.cluster.specs.get(effective)?.clone();
         let record = self.cluster.store.record(&Key::Service(service.id))?;
         let mut rollout = self.cluster.store.rollout(service.id).filter(|r| r.to == service.current).cloned();
         if let Some(rollout) = rollout.as_mut().filter(|r| r.state.is_active() && !counts.unscheduled_reason.is_empty())
@@ -251,9 +248,8 @@ impl<'a> Query<'a> {
         if (voter_set.is_majority(&stored_on) && !record.is_proposal()) || !is_reportable {
             return None;
         }
-        let all = self.cluster.members.liveness();
-        let stored_count = all.keys().filter(|node| has_record(node)).count();
-        Some(PendingNote { stored_on: stored_count, nodes: all.len() })
+        let stored_count = self.cluster.members.ids().filter(has_record).count();
+        Some(PendingNote { stored_on: stored_count, nodes: self.cluster.members.ids().count() })
     }
 
     /// Returns the pending operator changes while there is no quorum, each with a description such
@@ -376,12 +372,12 @@ impl<'a> Query<'a> {
         };
         let up_to_date = Some(task.revision) == effective
             || matches!((desired_spec, &spec), (Some(desired_spec), Some(spec)) if is_same(desired_spec, spec));
-        let name = self.cluster.store.service(task.service).map(|s| s.name.clone());
+        let name = self.cluster.specs.service_name(task.service, task.revision, &self.cluster.store);
         TaskView {
             index: self.cluster.store.index(&Key::Task(task.id)).unwrap_or_default(),
             status: self.cluster.store.status_of(task).cloned(),
             service_id: self.cluster.store.public_service_id(task),
-            service_name: name.or_else(|| spec.as_ref().map(|s| s.name.clone())).unwrap_or_default(),
+            service_name: name.unwrap_or_default().to_owned(),
             spec_json,
             spec,
             up_to_date,
@@ -413,8 +409,7 @@ impl<'a> Query<'a> {
     /// Returns a task's short name, such as `web.1`.
     pub fn task_name(&self, id: TaskId) -> Option<String> {
         let (store, task) = (&self.cluster.store, self.cluster.store.task(id)?);
-        let service = store.service(task.service).map(|service| &service.name);
-        let service = service.or_else(|| Some(&self.cluster.specs.get(task.revision)?.name))?;
+        let service = self.cluster.specs.service_name(task.service, task.revision, store)?;
         Some(match task.slot {
             Slot::Replica(slot) => format!("{service}.{slot}"),
             Slot::Node(node) => format!("{service}.{}", store.hostname(node)),
@@ -485,7 +480,7 @@ impl<'a> Query<'a> {
                 is_ingress: object.id == ingress_id,
             }
         };
-        let created = self.created();
+        let created = store.cluster_settings().map_or(WallTime(0), |settings| settings.created);
         let built_in = Object {
             id: ingress_id,
             kind: ObjectKind::Network,
@@ -500,13 +495,6 @@ impl<'a> Query<'a> {
         ingress.map(&view).into_iter().chain(networks.map(&view)).collect()
     }
 
-    fn created(&self) -> WallTime {
-        match self.cluster.store.get(&Key::Cluster) {
-            Some(Value::Cluster(settings)) => settings.created,
-            _ => WallTime(0),
-        }
-    }
-
     /// Returns how a standalone container on this node joins an attachable network. Returns `None`
     /// until the leader has responded to this node's [`crate::io::Event::Attachments`].
     pub fn standalone_attachment(&self, network: ObjectId) -> Option<OverlayAttachment> {
@@ -516,14 +504,18 @@ impl<'a> Query<'a> {
     /// Returns the state of the cluster network on this node.
     pub fn network_status(&self) -> NetworkStatusView {
         let support = self.cluster.store.description(self.cluster.me()).map(|description| description.network.clone());
-        let is_present =
-            |node: &NodeId| self.cluster.members.is_present(*node) && !self.cluster.members.is_removed(*node);
         NetworkStatusView {
             ingress: ObjectId::ingress(self.cluster.id),
             settings: self.cluster.store.network_settings(),
             support: support.unwrap_or(NetworkSupport::Unavailable(String::new())),
-            unreachable: self.routes.unreachable().iter().copied().filter(is_present).collect(),
-            failure: self.routes.network_failure().map(str::to_owned),
+            unreachable: self
+                .routes
+                .unreachable
+                .iter()
+                .copied()
+                .filter(|node| self.cluster.members.is_present(*node))
+                .collect(),
+            failure: self.routes.network_failure.clone(),
             direct_port_warnings: self.routes.direct_port_warnings(self.cluster),
         }
     }
@@ -552,7 +544,6 @@ impl<'a> Query<'a> {
 
     /// Returns those of the nodes that exist and have not been removed.
     pub fn nodes_by_id(&self, ids: impl IntoIterator<Item = NodeId>) -> Vec<NodeView> {
-        let liveness_by_node = self.cluster.members.liveness();
         let leader = self.cluster.leader(self.now.mono).map(|(node, _)| node);
         let last_seen: BTreeMap<NodeId, WallTime> = self
             .cluster
@@ -567,7 +558,7 @@ impl<'a> Query<'a> {
             spec: self.cluster.store.node_spec(id),
             name: self.cluster.store.node_name(id).to_owned(),
             index: self.cluster.store.index(&Key::NodeSpec(id)).unwrap_or_default(),
-            liveness: liveness_by_node.get(&id).copied().unwrap_or(Liveness::Down),
+            liveness: self.cluster.members.liveness(id),
             last_seen: last_seen.get(&id).copied(),
             is_self: id == self.cluster.me(),
             is_leader: leader == Some(id),
@@ -597,25 +588,18 @@ impl<'a> Query<'a> {
     /// Returns statistics on failure detection and replication.
     pub fn health(&self) -> HealthView {
         // Only the nodes that receive this node's pushes acknowledge them.
-        let peers = self.regular_peers();
-        let is_tracked = |node| !self.cluster.members.is_large_cluster() || peers.contains(&node);
-        let present = self.cluster.members.others().filter(|m| m.liveness != Liveness::Down && is_tracked(m.node));
+        let present = self.regular_peers().into_iter().filter(|node| self.cluster.members.is_present(*node));
         HealthView {
             suspicions: self.cluster.members.suspicions(),
             refuted: self.cluster.members.refuted(),
             local_health_multiplier: self.cluster.members.detector.local_health_multiplier(),
-            replication_lags: present.map(|m| (m.node, self.cluster.store.replication_lag(m.node))).collect(),
+            replication_lags: present.map(|node| (node, self.cluster.store.replication_lag(node))).collect(),
         }
     }
 
     /// Returns the failure detector's view of all other members that have not been removed.
     pub fn member_health(&self) -> Vec<MemberHealth> {
-        self.cluster
-            .members
-            .detector
-            .member_health()
-            .filter(|member| !self.cluster.members.is_removed(member.node))
-            .collect()
+        self.cluster.members.detector.member_health().collect()
     }
 
     fn wall_ago(&self, ago: Duration) -> WallTime {
@@ -653,17 +637,14 @@ impl<'a> Query<'a> {
 
     /// Returns the cluster-wide settings and state.
     pub fn cluster(&self) -> ClusterView {
-        let (created, join_secret) = match self.cluster.store.get(&Key::Cluster) {
-            Some(Value::Cluster(settings)) => (settings.created, settings.join_secret.clone()),
-            _ => (WallTime(0), String::new()),
-        };
+        let settings = self.cluster.store.cluster_settings();
         let voter_set = self.cluster.lease.voter_set();
         let leader = self.cluster.leader(self.now.mono);
         ClusterView {
             id: self.cluster.id,
             node: self.cluster.me(),
-            created,
-            join_secret,
+            created: settings.map_or(WallTime(0), |settings| settings.created),
+            join_secret: settings.map(|settings| settings.join_secret.clone()).unwrap_or_default(),
             metrics_salt: self.metrics_salt(),
             index: self.cluster.store.swarm_index(),
             swarm_settings: match self.cluster.store.get(&Key::SwarmSettings) {

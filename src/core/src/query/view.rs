@@ -214,8 +214,8 @@ pub struct HealthView {
     /// The factor by which this node slows its probes because its own health is poor (Lifeguard's
     /// local health multiplier).
     pub local_health_multiplier: u32,
-    /// For each other node that is not down, the number of this generation's writes that the node
-    /// has not acknowledged. In a large cluster, lists only [`crate::Query::regular_peers`].
+    /// For each of [`crate::Query::regular_peers`] that is not down, the number of this generation's
+    /// writes that the node has not acknowledged.
     pub replication_lags: Vec<(NodeId, u32)>,
 }
 

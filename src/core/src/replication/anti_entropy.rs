@@ -18,8 +18,8 @@ const INTERVAL: Duration = Duration::from_millis(1_000);
 /// becomes idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// The interval in a large cluster shortly after startup. When many nodes start at once, they have
-/// no peers to push to yet, so their records spread only by anti-entropy.
+/// The interval shortly after startup. When many nodes start at once, they have no peers
+/// to push to yet, so their records spread only by anti-entropy.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(300);
 /// The period after startup during which many other nodes may be starting too.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
@@ -63,25 +63,19 @@ impl AntiEntropy {
         rng: &mut ChaCha8Rng,
         now: MonoTime,
     ) {
-        // Sorted by id, as the binary search requires.
-        let live: Vec<NodeId> = members.reachable().collect();
-        let preferred: Vec<NodeId> = awaited.iter().copied().filter(|n| live.binary_search(n).is_ok()).collect();
-        let chosen = if !preferred.is_empty() {
-            preferred.into_iter().choose(rng)
-        } else if store.is_receiving_delta(now) {
-            None
-        } else {
-            members.detector.neighbors().into_iter().choose(rng)
-        };
+        let preferred = awaited.iter().copied().filter(|node| members.is_reachable(*node)).choose(rng);
+        let chosen = preferred.or_else(|| {
+            members.detector.neighbors().into_iter().choose(rng).filter(|_| !store.is_receiving_delta(now))
+        });
         if let Some(node) = chosen {
             store.start_anti_entropy(node);
         }
-        let interval = self.interval(pending_writes || !awaited.is_empty(), members, now);
+        let interval = self.interval(pending_writes || !awaited.is_empty(), now);
         self.next_round = now + interval.mul_f64(rng.random_range(0.8..1.2));
     }
 
-    fn interval(&self, awaits_acks: bool, members: &Members, now: MonoTime) -> Duration {
-        if members.is_large_cluster() && now < self.startup_until {
+    fn interval(&self, awaits_acks: bool, now: MonoTime) -> Duration {
+        if now < self.startup_until {
             return STARTUP_INTERVAL;
         }
         let is_idle = !awaits_acks && now.since(self.last_activity) >= IDLE_AFTER;

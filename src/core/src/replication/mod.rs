@@ -16,28 +16,7 @@ use crate::outbox::Outbox;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::{LogId, Record};
-use peer_model::time::{MonoTime, earlier_deadline};
 use peer_model::wire::message::VersionVector;
-
-/// The two ways in which records spread.
-pub struct Replication {
-    /// Sends new records immediately.
-    pub push: Pusher,
-    /// Repairs what pushes have missed.
-    pub anti_entropy: AntiEntropy,
-}
-
-impl Replication {
-    /// Creates the state of a generation that starts at `now`.
-    pub fn new(now: MonoTime) -> Self {
-        Self { push: Pusher::default(), anti_entropy: AntiEntropy::new(now) }
-    }
-
-    /// Returns when the next relay or anti-entropy round is due.
-    pub fn deadline(&self) -> Option<MonoTime> {
-        earlier_deadline(self.push.deadline(), Some(self.anti_entropy.deadline()))
-    }
-}
 
 /// Drops received records and version vector entries that are forged in this generation's log. Only
 /// this process writes to that log, so an entry beyond its last write must be forged. The logs of

@@ -42,7 +42,7 @@ impl Pusher {
     /// Queues newly received records to be relayed once, in a batch. Does nothing in a small
     /// cluster.
     pub fn queue_relay(&mut self, records: Vec<Arc<Record>>, members: &Members, now: MonoTime) {
-        if records.is_empty() || !members.is_large_cluster() {
+        if records.is_empty() || !members.detector.is_large_cluster() {
             return;
         }
         self.relay_at.get_or_insert(now + RELAY_DELAY);

@@ -31,12 +31,11 @@ use write::ValidatedWrite;
 
 /// Checks a request and returns the write that carries it out.
 ///
-/// Changes no record. `cluster` is mutable only to load specs and to allocate the timestamps of new
-/// revisions, and `outbox` receives only warnings about invalid specs.
+/// Changes no record. `cluster` is mutable only to allocate the timestamps of new revisions.
 pub fn validate(
     request: Request,
     cluster: &mut ClusterState,
-    outbox: &mut Outbox,
+    outbox: &Outbox,
     now: Now,
 ) -> Result<ValidatedWrite, RequestError> {
     if cluster.members.is_removed(cluster.me()) {
@@ -48,16 +47,14 @@ pub fn validate(
         return Err(RequestError::DiskFailing { reason: reason.to_owned() });
     }
     let write = match request {
-        Request::CreateService { spec_json, auth } => {
-            ServiceValidator::new(cluster, outbox).create(spec_json, auth, now)?
-        }
+        Request::CreateService { spec_json, auth } => ServiceValidator::new(cluster).create(spec_json, auth, now)?,
         Request::UpdateService { id, version, spec_json, auth } => {
-            ServiceValidator::new(cluster, outbox).update(id, version, spec_json, auth, None, now)?
+            ServiceValidator::new(cluster).update(id, version, spec_json, auth, None, now)?
         }
         Request::RollbackService { id, version, to } => {
-            ServiceValidator::new(cluster, outbox).roll_back(id, version, to, now)?
+            ServiceValidator::new(cluster).roll_back(id, version, to, now)?
         }
-        Request::RemoveService { id } => ServiceValidator::new(cluster, outbox).remove(id)?,
+        Request::RemoveService { id } => ServiceValidator::new(cluster).remove(id)?,
         Request::CreateObject { kind, spec_json, data } => {
             let object = objects::new(kind, spec_json, data, cluster, now)?;
             let warnings = if kind == ObjectKind::Network { networks::check(&object, cluster)? } else { Vec::new() };
@@ -69,12 +66,12 @@ pub fn validate(
         Request::RotateObject { kind, old, spec_json, data } => {
             old.iter().try_for_each(|id| objects::find(kind, *id, &cluster.store).map(drop))?;
             let object = objects::new(kind, spec_json, data, cluster, now)?;
-            let (changes, warnings) = ServiceValidator::new(cluster, outbox).switch_to_object(&old, &object, now)?;
+            let (changes, warnings) = ServiceValidator::new(cluster).switch_to_object(&old, &object, now)?;
             objects::write(object).with(changes, warnings)
         }
         Request::RemoveObject { kind, id } => {
             let object = objects::find(kind, id, &cluster.store)?;
-            let users = ServiceValidator::new(cluster, outbox).services_using(&object);
+            let users = ServiceValidator::new(cluster).services_using(&object);
             if kind == ObjectKind::Network && users.is_empty() {
                 networks::check_unused(&object, cluster)?;
             }
@@ -85,7 +82,7 @@ pub fn validate(
                 .with(nodes::rename(id, name, cluster), Vec::new())
         }
         Request::RemoveNode { id, force } => nodes::remove(id, force, cluster)?,
-        Request::Leave => nodes::leave(cluster)?,
+        Request::Leave => nodes::removal(cluster.me(), cluster)?,
         Request::RotateToken { secret } => nodes::rotate_token(secret, cluster)?,
         Request::RotateMetricsToken { salt } => nodes::rotate_metrics_token(salt, cluster),
         Request::UpdateSwarm { version, settings, task_history, join_secret } => {

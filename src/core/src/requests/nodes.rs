@@ -5,7 +5,7 @@ use crate::cluster::{ClusterState, StoreExt};
 use crate::io::{RequestError, ResourceKind};
 use peer_model::ids::NodeId;
 use peer_model::limits;
-use peer_model::node::{Availability, Liveness, NodeSpec};
+use peer_model::node::{Availability, NodeSpec};
 use peer_model::record::{ClusterSettings, Hlc, Key, SwarmSettings, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,9 +40,9 @@ pub fn rename(id: NodeId, name: Option<String>, cluster: &ClusterState) -> Chang
 /// Validates the removal of a node.
 pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     check_node_exists(id, cluster)?;
-    let is_other_node = |node: &NodeId| *node != id && !cluster.members.is_removed(*node);
+    let is_other_node = |node: NodeId| node != id && !cluster.members.is_removed(node);
     // A node that has just joined has members, but no records about them yet.
-    if !cluster.store.nodes().iter().chain(cluster.members.liveness().keys()).any(is_other_node) {
+    if !cluster.store.nodes().into_iter().chain(cluster.members.ids()).any(is_other_node) {
         return Err(RequestError::LastNode { hostname: cluster.store.hostname(id) });
     }
     if cluster.members.is_present(id) && !force {
@@ -51,12 +51,8 @@ pub fn remove(id: NodeId, force: bool, cluster: &ClusterState) -> Result<Validat
     removal(id, cluster)
 }
 
-/// Validates the removal of this node, which may be the last node.
-pub fn leave(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    removal(cluster.me(), cluster)
-}
-
-fn removal(id: NodeId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
+/// Validates the removal of a node that may be the last node, as when it leaves.
+pub fn removal(id: NodeId, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     check_voter_removal(id, cluster)?;
     let node_spec = NodeSpec { removed: true, ..cluster.store.node_spec(id) };
     let key = Key::NodeSpec(id);
@@ -80,8 +76,8 @@ pub fn check_voter_removal(id: NodeId, cluster: &ClusterState) -> Result<(), Req
     if voters < 2 || !voter_set.voters.contains(&id) {
         return Ok(());
     }
-    let is_live = |n: &NodeId| cluster.members.liveness().get(n).is_some_and(|l| *l <= Liveness::Suspect);
-    let remaining: Vec<NodeId> = voter_set.voters.iter().copied().filter(|n| *n != id && is_live(n)).collect();
+    let remaining: Vec<NodeId> =
+        voter_set.voters.iter().copied().filter(|n| *n != id && cluster.members.is_reachable(*n)).collect();
     if voter_set.is_majority(&remaining) {
         return Ok(());
     }
@@ -95,9 +91,7 @@ pub fn check_node_exists(id: NodeId, cluster: &ClusterState) -> Result<(), Reque
 
 /// Validates a new join secret.
 pub fn rotate_token(secret: String, cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
-    let Some(Value::Cluster(settings)) = cluster.store.get(&Key::Cluster) else {
-        return Err(RequestError::SettingsMissing);
-    };
+    let settings = cluster.store.cluster_settings().ok_or(RequestError::SettingsMissing)?;
     let settings = ClusterSettings { join_secret: secret, ..settings.clone() };
     Ok(ValidatedWrite::new(cluster.id, Key::Cluster, vec![(Key::Cluster, Some(Value::Cluster(settings)))]))
 }
@@ -134,15 +128,13 @@ pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     if cluster.has_quorum() {
         return Err(RequestError::NothingToRecover);
     }
-    let live: Vec<NodeId> =
-        cluster.members.liveness().into_iter().filter(|(_, l)| *l <= Liveness::Suspect).map(|(node, _)| node).collect();
     // Use this node and enough other live nodes for a voter set of odd size.
-    let size = match live.len() {
+    let size = match cluster.members.reachable().count() + 1 {
         0..=2 => 1,
         3 | 4 => 3,
         _ => 5,
     };
-    let others = live.into_iter().filter(|n| *n != cluster.me()).take(size - 1);
+    let others = cluster.members.reachable().take(size - 1);
     let voters: BTreeSet<NodeId> = others.chain([cluster.me()]).collect();
     Ok(ValidatedWrite::action(cluster.id, Key::VoterSet, Action::Recover(voters)))
 }

@@ -259,7 +259,7 @@ fn lacks_second_copy(seq: u64, cluster: &ClusterState) -> bool {
 }
 
 fn pending_warning(seq: u64, cluster: &ClusterState) -> Warning {
-    let nodes = cluster.members.liveness().len();
+    let nodes = cluster.members.ids().count();
     let others = cluster.members.detector.members().filter(|m| cluster.is_stored_on(m.node, seq)).count();
     let note = PendingNote { stored_on: others + 1, nodes };
     Warning::new(WarningCode::Pending, format!("{note}; the change will be replicated when more nodes are reachable"))

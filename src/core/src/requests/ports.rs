@@ -29,7 +29,7 @@ pub fn assign_ports(
     if store.is_ingress_removed() && ports.iter().any(|port| port.mode == PublishMode::Ingress) {
         return Err(RequestError::NoIngress);
     }
-    let agent_addrs = members.liveness().into_keys().filter_map(|node| members.address(node));
+    let agent_addrs = members.ids().filter_map(|node| members.address(node));
     let agent_ports: BTreeSet<u16> = agent_addrs.map(|addr| addr.port()).collect();
     let is_agent_port =
         |port: &&PublishedPort| port.protocol == spec::Protocol::Udp && agent_ports.contains(&port.published);

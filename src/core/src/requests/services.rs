@@ -5,7 +5,6 @@ use super::write::{Changes, ValidatedWrite};
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, Members, SpecCache, StoreExt};
 use crate::io::{RequestError, ResourceKind, Warning, WarningCode};
-use crate::outbox::Outbox;
 use peer_model::ids::{ClusterId, ObjectId, PublicId, ServiceId};
 use peer_model::limits::MAX_SERVICE_FILE_BYTES;
 use peer_model::object::{Object, ObjectKind};
@@ -24,17 +23,15 @@ pub struct ServiceValidator<'a> {
     cluster: ClusterId,
     /// Mutable only to allocate the timestamps of new revisions.
     store: &'a mut Store,
-    specs: &'a mut SpecCache,
+    specs: &'a SpecCache,
     members: &'a Members,
-    /// Receives the warnings of [`SpecCache::load`].
-    outbox: &'a mut Outbox,
 }
 
 impl<'a> ServiceValidator<'a> {
     /// Borrows what is needed to validate one request.
-    pub fn new(cluster: &'a mut ClusterState, outbox: &'a mut Outbox) -> Self {
+    pub fn new(cluster: &'a mut ClusterState) -> Self {
         let ClusterState { id, store, specs, members, .. } = cluster;
-        Self { cluster: *id, store, specs, members, outbox }
+        Self { cluster: *id, store, specs, members }
     }
 
     /// Validates a new service.
@@ -89,16 +86,15 @@ impl<'a> ServiceValidator<'a> {
             return Err(immutable_field("Name", "renaming services is not supported", &reason));
         }
         let effective = self.store.effective_revision(&service);
-        if let Some(current) = self.spec(id, effective)
+        let current_spec = self.specs.get(effective).map(Arc::as_ref);
+        if let Some(current) = current_spec
             && std::mem::discriminant(&current.mode) != std::mem::discriminant(&spec.mode)
         {
             let reason = "the mode cannot be changed: remove the service and create it again";
             return Err(immutable_field("Mode", "service mode change is not allowed", reason));
         }
-        let current_spec = self.spec(id, effective);
-        let unbound =
-            current_spec.as_ref().and_then(|old| self.warn_of_ignored_binding(service.public_id(), old, &spec));
-        self.check_references(&spec, current_spec.as_deref(), new_object)?;
+        let unbound = current_spec.and_then(|old| self.warn_of_ignored_binding(service.public_id(), old, &spec));
+        self.check_references(&spec, current_spec, new_object)?;
         service.ports = self.assign_ports(id, &spec, &service.ports)?;
         service.before_last_write = Some(effective);
         service.updated = now.wall;
@@ -128,14 +124,14 @@ impl<'a> ServiceValidator<'a> {
         // parsed specs, because the docker CLI re-encodes the JSON that it read.
         let old = old.cloned();
         if let Some(old) = old.filter(|old| !runs_again && effective == service.current && old.registry_auth != auth)
-            && self.spec(id, effective).as_deref() == Some(&spec)
+            && current_spec == Some(&spec)
         {
             let record = Revision { registry_auth: auth, ..old };
             return Ok(write_service(service, Some(record)).warn(warnings));
         }
         // Retrying a paused update with the same spec also keeps the rollback target, so a rollback
         // skips both attempts.
-        let is_retry = self.spec(id, effective).as_deref() == Some(&spec);
+        let is_retry = current_spec == Some(&spec);
         let revision = self.new_revision(id, now);
         service.previous = last_working.or(service.previous.filter(|_| is_retry)).or(Some(effective));
         service.current = revision;
@@ -173,15 +169,15 @@ impl<'a> ServiceValidator<'a> {
         };
         // The spec may still be cached although its record was deleted.
         let is_available = self.store.revision(id, target).is_some() && !service.is_revision_of_predecessor(target);
-        let Some(spec) = self.spec(id, target).filter(|_| is_available) else {
+        let Some(spec) = self.specs.get(target).map(Arc::as_ref).filter(|_| is_available) else {
             return Err(no_previous_spec(&service.name));
         };
-        let current_spec = self.spec(id, effective);
-        self.check_references(&spec, current_spec.as_deref(), None)?;
-        service.ports = self.assign_ports(id, &spec, &service.ports)?;
+        let current_spec = self.specs.get(effective).map(Arc::as_ref);
+        self.check_references(spec, current_spec, None)?;
+        service.ports = self.assign_ports(id, spec, &service.ports)?;
         service.before_last_write = Some(effective);
         // Docker's rollback after an update that changed nothing also changes nothing.
-        if current_spec.as_ref() != Some(&spec) {
+        if current_spec != Some(spec) {
             service.previous = Some(effective);
         }
         service.rolled_back = true;
@@ -217,7 +213,7 @@ impl<'a> ServiceValidator<'a> {
         let services: Vec<Service> = self.store.services().cloned().collect();
         for service in services {
             let effective = self.store.effective_revision(&service);
-            let Some(spec) = self.spec(service.id, effective) else { continue };
+            let Some(spec) = self.specs.get(effective) else { continue };
             let Some(revision) = self.store.revision(service.id, effective) else { continue };
             if !spec.task.container.files.iter().any(|f| f.kind == object.kind && old.contains(&f.id.object())) {
                 continue;
@@ -246,11 +242,9 @@ impl<'a> ServiceValidator<'a> {
 
     /// Returns the names of the services that use the object. As in Swarm, a secret or config is
     /// free as soon as no spec refers to it, but a network is in use while a task may need it.
-    pub fn services_using(&mut self, object: &Object) -> Vec<String> {
-        let mut users = Vec::new();
-        let services: Vec<_> = self.store.services().cloned().collect();
-        for service in services {
-            let mut revisions = BTreeSet::from([self.store.effective_revision(&service)]);
+    pub fn services_using(&self, object: &Object) -> Vec<String> {
+        let uses_object = |service: &&Service| {
+            let mut revisions = BTreeSet::from([self.store.effective_revision(service)]);
             if object.kind == ObjectKind::Network {
                 let live_tasks = self.store.tasks_of(service.id).filter(|t| t.desired.is_live());
                 revisions.extend(live_tasks.map(|t| t.revision).chain([service.current]));
@@ -258,13 +252,11 @@ impl<'a> ServiceValidator<'a> {
                 let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current);
                 revisions.extend(rollout.filter(|r| r.state.is_active() || r.state.is_paused()).and_then(|r| r.from));
             }
-            let specs: Vec<_> = revisions.into_iter().filter_map(|id| self.spec(service.id, id)).collect();
-            if specs.iter().any(|spec| Resolver::new(self.cluster, self.store).refers_to(spec, object.kind, object.id))
-            {
-                users.push(service.name);
-            }
-        }
-        users
+            let (specs, resolver) =
+                (revisions.into_iter().filter_map(|id| self.specs.get(id)), Resolver::new(self.cluster, self.store));
+            specs.flat_map(|spec| resolver.objects(spec)).any(|used| used == (object.kind, object.id))
+        };
+        self.store.services().filter(uses_object).map(|service| service.name.clone()).collect()
     }
 
     fn assign_ports(
@@ -339,10 +331,6 @@ impl<'a> ServiceValidator<'a> {
             number = number.wrapping_add(1);
         }
         RevisionId { hlc: self.store.next_timestamp_with_counter(number, now), author: self.members.me() }
-    }
-
-    fn spec(&mut self, service: ServiceId, id: RevisionId) -> Option<Arc<ServiceSpec>> {
-        self.specs.load(service, id, self.store, self.outbox)
     }
 }
 

@@ -4,7 +4,8 @@
 //! stops the task and that its data plane has applied the resulting routes.
 //!
 //! Requests and confirmations name a position in a log, which covers all earlier records of that
-//! log. One message per node therefore serves any number of tasks.
+//! log. One message per node therefore serves any number of tasks. The tasks that stop at about the
+//! same time form a *round*, and wait for their confirmations together.
 
 use super::Routes;
 use crate::cluster::Members;
@@ -18,8 +19,7 @@ use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::Message;
 use peer_store::Store;
 use peer_worker::Worker;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
@@ -38,38 +38,27 @@ type Position = (LogId, u32);
 /// Deregistrations of local tasks, and confirmation requests from other nodes.
 #[derive(Default)]
 pub struct Deregistrations {
-    local: BTreeMap<TaskId, Deregistration>,
-    /// The confirmations that the entries of `local` wait for.
-    awaited: BTreeSet<(NodeId, Position, TaskId)>,
-    /// The entries of `local` that wait only for the local data plane, by route table version.
-    confirmed: BTreeSet<(u64, TaskId)>,
-    /// The tasks for which no request has been sent yet.
-    unsent: Vec<TaskId>,
+    /// The unconfirmed rounds, oldest first. Only the last one can be unsent.
+    rounds: Vec<Round>,
     send_not_before: MonoTime,
     resend_at: MonoTime,
-    /// The requests of other nodes. Each is also in `awaiting_record` or in `awaiting_routes`.
-    remote_requests: BTreeSet<ConfirmationRequest>,
-    awaiting_record: BTreeSet<ConfirmationRequest>,
-    /// The requests whose record has arrived, each with the route table version to wait for.
-    awaiting_routes: VecDeque<(u64, ConfirmationRequest)>,
+    /// The requests of other nodes whose record has not arrived.
+    awaiting_record: BTreeSet<(NodeId, Position)>,
+    /// The other requests, by the route table version that they wait for.
+    awaiting_routes: BTreeSet<(u64, NodeId, Position)>,
 }
 
-struct Deregistration {
-    /// The record that other nodes must confirm.
-    position: Position,
-    waiting_for: BTreeSet<NodeId>,
+#[derive(Default)]
+struct Round {
+    tasks: BTreeSet<TaskId>,
+    /// The missing confirmations.
+    awaited: Batch,
     /// The route table version that the local data plane must reach.
     route_version: u64,
+    is_sent: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct ConfirmationRequest {
-    log: LogId,
-    number: u32,
-    requester: NodeId,
-}
-
-/// The highest record number to send to each node for each log.
+/// The highest record number for each node and log.
 #[derive(Default)]
 struct Batch(BTreeMap<(NodeId, LogId), u32>);
 
@@ -86,30 +75,34 @@ impl Batch {
     }
 }
 
-fn position_of(record: &Record) -> Position {
-    LogId::from_seq(record.stamp.author, record.seq)
+impl Round {
+    /// Forgets the tasks that have ended, because the worker stops a task after a timeout. Waits for
+    /// the latest records of the others, because a node may have dropped the log of an older version.
+    fn refresh(&mut self, store: &Store, worker: &Worker) {
+        self.tasks.retain(|task| worker.status(*task).is_some_and(|status| !status.has_ended()));
+        let nodes: BTreeSet<NodeId> = std::mem::take(&mut self.awaited.0).into_keys().map(|(node, _)| node).collect();
+        for record in self.tasks.iter().filter_map(|task| store.record(&Key::Task(*task))) {
+            nodes.iter().for_each(|node| self.awaited.add(*node, record.position()));
+        }
+    }
 }
 
 impl Deregistrations {
     /// Returns when requests must next be sent.
     pub fn deadline(&self) -> Option<MonoTime> {
-        let first_send = (!self.unsent.is_empty()).then_some(self.send_not_before);
-        first_send.into_iter().chain((!self.local.is_empty()).then_some(self.resend_at)).min()
+        Some(if self.rounds.last()?.is_sent { self.resend_at } else { self.resend_at.min(self.send_not_before) })
     }
 
     /// Returns the number of pending confirmation requests from other nodes.
     pub fn pending_confirmations(&self) -> usize {
-        self.remote_requests.len()
+        self.awaiting_record.len() + self.awaiting_routes.len()
     }
 
     /// Stops waiting for a node that is down or removed, and drops its requests.
     pub fn node_gone(&mut self, node: NodeId) {
-        for task in self.local.keys().copied().collect::<Vec<_>>() {
-            self.stop_waiting(task, node);
-        }
-        self.remote_requests.retain(|request| request.requester != node);
-        self.awaiting_record.retain(|request| request.requester != node);
-        self.awaiting_routes.retain(|(_, request)| request.requester != node);
+        self.rounds.iter_mut().for_each(|round| round.awaited.0.retain(|(other, _), _| *other != node));
+        self.awaiting_record.retain(|(requester, _)| *requester != node);
+        self.awaiting_routes.retain(|(_, requester, _)| *requester != node);
     }
 
     /// Starts deregistering a task that the worker is about to stop. Other nodes must confirm
@@ -121,132 +114,86 @@ impl Deregistrations {
             Liveness::Away => now.mono.since(member.since) < RESTART_WINDOW,
             Liveness::Down => false,
         };
-        let waiting_for = members.others().filter(may_route).map(|member| member.node).collect();
-        self.remove(task);
-        if self.local.is_empty() {
+        if self.rounds.is_empty() {
             self.resend_at = now.mono + RESEND_INTERVAL;
         }
-        self.insert(task, Deregistration { position: position_of(record), waiting_for, route_version });
-        self.unsent.push(task);
         self.send_not_before = self.send_not_before.max(now.mono);
+        self.rounds.iter_mut().for_each(|round| _ = round.tasks.remove(&task));
+        let mut round = self.rounds.pop_if(|round| !round.is_sent).unwrap_or_default();
+        round.tasks.insert(task);
+        round.route_version = route_version;
+        members.others().filter(may_route).for_each(|member| round.awaited.add(member.node, record.position()));
+        self.rounds.push(round);
     }
 
-    fn insert(&mut self, task: TaskId, entry: Deregistration) {
-        self.awaited.extend(entry.waiting_for.iter().map(|node| (*node, entry.position, task)));
-        self.confirmed.extend(entry.waiting_for.is_empty().then_some((entry.route_version, task)));
-        self.local.insert(task, entry);
-    }
-
-    fn remove(&mut self, task: TaskId) -> Option<Deregistration> {
-        let entry = self.local.remove(&task)?;
-        for node in &entry.waiting_for {
-            self.awaited.remove(&(*node, entry.position, task));
-        }
-        self.confirmed.remove(&(entry.route_version, task));
-        Some(entry)
-    }
-
-    fn stop_waiting(&mut self, task: TaskId, node: NodeId) {
-        let Some(entry) = self.local.get_mut(&task) else { return };
-        entry.waiting_for.remove(&node);
-        self.awaited.remove(&(node, entry.position, task));
-        self.confirmed.extend(entry.waiting_for.is_empty().then_some((entry.route_version, task)));
-    }
-
-    /// Sends the confirmation requests that are due, and forgets the tasks that have ended.
+    /// Sends the confirmation requests that are due.
     pub fn send_requests(&mut self, store: &Store, members: &Members, worker: &Worker, outbox: &mut Outbox, now: Now) {
         if self.deadline().is_none_or(|at| at > now.mono) {
             return;
         }
         self.send_not_before = now.mono + BATCH_INTERVAL;
-        let mut tasks = std::mem::take(&mut self.unsent);
-        if self.resend_at <= now.mono {
+        let is_resend = self.resend_at <= now.mono;
+        if is_resend {
             self.resend_at = now.mono + RESEND_INTERVAL;
-            tasks = self.local.keys().copied().collect();
         }
         let mut batch = Batch::default();
-        for task in tasks {
-            let Some(mut entry) = self.remove(task) else { continue };
-            // Use the record's latest version. A node that has that version may have dropped the
-            // log of the older version.
-            entry.position = store.record(&Key::Task(task)).map_or(entry.position, position_of);
-            entry.waiting_for.iter().for_each(|node| batch.add(*node, entry.position));
-            // The worker stops a task after a timeout. A task that has ended needs no more
-            // confirmations.
-            if worker.status(task).is_some_and(|status| !status.has_ended()) {
-                self.insert(task, entry);
-            }
+        for round in self.rounds.iter_mut().filter(|round| is_resend || !round.is_sent) {
+            round.refresh(store, worker);
+            round.is_sent = true;
+            round.awaited.0.iter().for_each(|((node, log), number)| batch.add(*node, (*log, *number)));
         }
+        self.rounds.retain(|round| !round.tasks.is_empty());
         batch.send(|author, seq| Message::RoutesAppliedRequest { author, seq }, members, outbox);
     }
 
     /// Handles [`Message::RoutesApplied`].
-    pub fn handle_confirmation(&mut self, from: NodeId, author: NodeId, seq: u64) {
-        let (log, number) = LogId::from_seq(author, seq);
-        let covered = (from, (log, 0), TaskId::from_u128(0))..=(from, (log, number), TaskId::from_u128(u128::MAX));
-        for task in self.awaited.range(covered).map(|(_, _, task)| *task).collect::<Vec<_>>() {
-            self.stop_waiting(task, from);
+    pub fn handle_confirmation(&mut self, from: NodeId, (log, number): Position) {
+        for Round { awaited, .. } in &mut self.rounds {
+            if awaited.0.get(&(from, log)).is_some_and(|needed| *needed <= number) {
+                awaited.0.remove(&(from, log));
+            }
         }
     }
 
     /// Notifies the worker of tasks that no node routes to any more. Returns true if there were
     /// any.
     pub fn finish_confirmed(&mut self, routes: &Routes, store: &Store, worker: &mut Worker, now: Now) -> bool {
-        let mut progressed = false;
-        while let Some(&(_, task)) = self.confirmed.first().filter(|(version, _)| *version <= routes.applied()) {
-            self.remove(task);
+        let count = self.rounds.len();
+        let is_confirmed = |round: &mut Round| round.awaited.0.is_empty() && round.route_version <= routes.applied();
+        for task in self.rounds.extract_if(.., is_confirmed).flat_map(|round| round.tasks) {
             let grace = if routes.is_last_backend(task, store) {
                 limits::LAST_REPLICA_DRAIN_GRACE
             } else {
                 limits::DRAIN_GRACE
             };
             worker.handle_deregistered(task, grace, now);
-            progressed = true;
         }
-        progressed
+        self.rounds.len() < count
     }
 
-    /// Handles [`Message::RoutesAppliedRequest`].
-    pub fn handle_request(
-        &mut self,
-        requester: NodeId,
-        author: NodeId,
-        seq: u64,
-        store: &mut Store,
-        members: &Members,
-    ) {
-        let (log, number) = LogId::from_seq(author, seq);
-        let request = ConfirmationRequest { log, number, requester };
-        if self.remote_requests.len() < MAX_PENDING_CONFIRMATIONS && self.remote_requests.insert(request) {
-            self.awaiting_record.insert(request);
-            // In a large cluster, pushes can miss some nodes. Fetch the record from the requester
-            // instead of waiting for random anti-entropy.
-            if !store.has_writes(author, seq) && members.is_large_cluster() {
-                store.start_anti_entropy(requester);
-            }
+    /// Handles [`Message::RoutesAppliedRequest`]. If the request is repeated and the record is still
+    /// missing, its push was lost, so this node fetches it from the requester.
+    pub fn handle_request(&mut self, requester: NodeId, position: Position, store: &mut Store) {
+        if self.pending_confirmations() < MAX_PENDING_CONFIRMATIONS
+            && !self.awaiting_record.insert((requester, position))
+        {
+            store.start_anti_entropy(requester);
         }
     }
 
     /// Confirms the requests whose routes the data plane has applied. Returns true if it confirmed
     /// any.
     pub fn confirm_applied(&mut self, routes: &Routes, store: &Store, members: &Members, outbox: &mut Outbox) -> bool {
-        let mut next = self.awaiting_record.first().copied();
-        while let Some(mut request) = next {
-            if store.has_writes(request.log.author, request.log.seq(request.number)) {
-                self.awaiting_record.remove(&request);
-                self.awaiting_routes.push_back((routes.version(), request));
-            } else {
-                // The later records of this log are missing too.
-                (request.number, request.requester) = (u32::MAX, NodeId::from_u128(u128::MAX));
-            }
-            next = self.awaiting_record.range((Bound::Excluded(request), Bound::Unbounded)).next().copied();
-        }
+        let has_record = |(_, (log, number)): &(NodeId, Position)| store.has_writes(log.author, log.seq(*number));
+        let arrived = self.awaiting_record.extract_if(.., has_record);
+        self.awaiting_routes.extend(arrived.map(|(requester, position)| (routes.version(), requester, position)));
         let mut batch = Batch::default();
-        while let Some((_, request)) = self.awaiting_routes.pop_front_if(|(version, _)| *version <= routes.applied()) {
-            self.remote_requests.remove(&request);
-            batch.add(request.requester, (request.log, request.number));
+        while let Some(&(_, requester, position)) =
+            self.awaiting_routes.first().filter(|first| first.0 <= routes.applied())
+        {
+            self.awaiting_routes.pop_first();
+            batch.add(requester, position);
         }
-        limits::shrink_if_empty(&mut self.awaiting_routes);
         batch.send(|author, seq| Message::RoutesApplied { author, seq }, members, outbox);
         !batch.0.is_empty()
     }

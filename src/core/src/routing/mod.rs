@@ -17,6 +17,7 @@ use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::network::NetworkSupport;
 use peer_model::node::Liveness;
+use peer_model::record::Key;
 use peer_model::service::Service;
 use peer_model::spec::{PortOptions, Protocol, PublishedPort};
 use peer_model::task::Task;
@@ -53,12 +54,14 @@ pub struct Routes {
     changed_addresses: BTreeSet<TaskId>,
     /// True if the set of members or their liveness may have changed.
     members_dirty: bool,
-    /// True if the route table has a change that is not published yet.
-    has_unpublished_change: bool,
     /// The port conflicts that have already been logged.
     port_conflicts: PortConflicts,
     /// See [`peer_routing::MeshEvent::DirectPortsBlocked`].
     blocked_direct_ports: BTreeMap<NodeId, BTreeSet<u16>>,
+    /// The nodes that do not respond to the router's probes.
+    pub unreachable: BTreeSet<NodeId>,
+    /// Why the router cannot apply its table.
+    pub network_failure: Option<String>,
 }
 
 impl Routes {
@@ -75,61 +78,35 @@ impl Routes {
             dirty_tasks: BTreeSet::new(),
             changed_addresses: BTreeSet::new(),
             members_dirty: true,
-            has_unpublished_change: false,
             port_conflicts: BTreeMap::new(),
             blocked_direct_ports: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
+            network_failure: None,
         }
     }
 
-    /// Records that a task's record or status was changed or deleted.
-    pub fn task_changed(&mut self, id: TaskId, store: &Store) {
-        let task = store.task(id);
-        let old_service = match task {
-            Some(task) => self.service_of.insert(id, task.service),
+    /// Marks the entries that depend on a record for recomputation.
+    pub fn record_changed(&mut self, key: &Key, store: &Store) {
+        if let Some(network) = &mut self.network {
+            network.record_changed(key, store);
+        }
+        match *key {
+            Key::Task(id) | Key::TaskStatus(id) => self.mark_task(id, store),
+            // The revision contains the options for the service's ports.
+            Key::Service(id) | Key::Revision(id, _) => _ = self.dirty_services.insert(id),
+            _ => {}
+        }
+    }
+
+    fn mark_task(&mut self, id: TaskId, store: &Store) {
+        let service = store.task(id).map(|task| task.service);
+        let old_service = match service {
+            Some(service) => self.service_of.insert(id, service),
             None => self.service_of.remove(&id),
         };
-        if let Some(network) = &mut self.network {
-            network.task_changed(id, store);
-        }
-        for service in old_service.into_iter().chain(task.map(|task| task.service)) {
-            self.mark_task(service, id);
-        }
-    }
-
-    fn mark_task(&mut self, service: ServiceId, task: TaskId) {
         // A service's first port marks the whole service.
-        if self.router.has_ports(service) {
-            self.dirty_tasks.insert((service, task));
-        }
-    }
-
-    /// Marks a service and all its tasks for recomputation.
-    pub fn service_changed(&mut self, service: ServiceId) {
-        self.dirty_services.insert(service);
-        if let Some(network) = &mut self.network {
-            network.service_changed(service);
-        }
-    }
-
-    /// Records that a service's aliases or virtual IPs may have changed.
-    pub fn service_names_changed(&mut self, service: ServiceId) {
-        if let Some(network) = &mut self.network {
-            network.names_changed(service);
-        }
-    }
-
-    /// Records that a subnet or the cluster's settings have changed.
-    pub fn networks_changed(&mut self) {
-        if let Some(network) = &mut self.network {
-            network.networks_changed();
-        }
-    }
-
-    /// Records that a node's description, blocks or standalone containers have changed.
-    pub fn node_records_changed(&mut self, node: NodeId) {
-        if let Some(network) = &mut self.network {
-            network.node_changed(node);
-        }
+        let routed = old_service.into_iter().chain(service).filter(|service| self.router.has_ports(*service));
+        self.dirty_tasks.extend(routed.map(|service| (service, id)));
     }
 
     /// Returns the network table, if this node takes part in the cluster network.
@@ -137,19 +114,12 @@ impl Routes {
         self.network.as_ref().map(NetworkRoutes::table)
     }
 
-    /// Returns the nodes that do not respond to the router's probes.
-    pub fn unreachable(&self) -> &BTreeSet<NodeId> {
-        static NONE: BTreeSet<NodeId> = BTreeSet::new();
-        self.network.as_ref().map_or(&NONE, NetworkRoutes::unreachable)
-    }
-
     /// Replaces the nodes that do not respond to the router's probes, and logs the changes.
     pub fn set_unreachable(&mut self, nodes: BTreeSet<NodeId>, cluster: &ClusterState, outbox: &mut Outbox) {
-        let Some(network) = &mut self.network else { return };
-        let old = network.replace_unreachable(nodes);
-        for node in &old ^ self.unreachable() {
+        let old = std::mem::replace(&mut self.unreachable, nodes);
+        for node in &old ^ &self.unreachable {
             self.node_changed(node, &cluster.store);
-            if node_liveness(node, &cluster.members) == Liveness::Alive {
+            if cluster.members.liveness(node) == Liveness::Alive {
                 let name = cluster.store.hostname(node);
                 let port = cluster.members.address(node).map_or(0, |addr| addr.port());
                 outbox.warn(match old.contains(&node) {
@@ -186,19 +156,18 @@ impl Routes {
                 ports.join(", ")
             )
         };
-        let is_alive = |node: NodeId| node_liveness(node, &cluster.members) == Liveness::Alive;
+        let is_alive = |node: NodeId| cluster.members.liveness(node) == Liveness::Alive;
         self.blocked_direct_ports.iter().filter(|(node, _)| is_alive(**node)).map(warning).collect()
-    }
-
-    /// Returns why the router cannot apply its table.
-    pub fn network_failure(&self) -> Option<&str> {
-        self.network.as_ref()?.failure()
     }
 
     /// Records the start or the end of a failure of the router, and logs it.
     pub fn set_network_failure(&mut self, failure: Option<String>, outbox: &mut Outbox) {
-        if let Some(network) = &mut self.network {
-            network.set_failure(failure, outbox);
+        if failure != self.network_failure {
+            outbox.warn(match &failure {
+                Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
+                None => "the cluster network on this node is up to date again".to_owned(),
+            });
+            self.network_failure = failure;
         }
     }
 
@@ -214,20 +183,13 @@ impl Routes {
         self.router.table()
     }
 
-    /// Returns the service of a known task.
-    pub fn service_of(&self, task: TaskId) -> Option<ServiceId> {
-        self.service_of.get(&task).copied()
-    }
-
-    /// Marks the member list, and the node's tasks, for recomputation.
+    /// Marks a node and its tasks for recomputation, after its address or reachability has changed.
     pub fn node_changed(&mut self, node: NodeId, store: &Store) {
-        self.members_dirty = true;
-        self.node_records_changed(node);
-        store.tasks_on(node).for_each(|task| self.task_changed(task.id, store));
+        self.record_changed(&Key::NodeDescription(node), store);
+        store.tasks_on(node).for_each(|task| self.record_changed(&Key::Task(task.id), store));
     }
 
-    /// Marks the member list for recomputation. Must be called periodically, because the failure
-    /// detector reports no change when it adds a member that is already down.
+    /// Marks the member list for recomputation.
     pub fn mark_members_dirty(&mut self) {
         self.members_dirty = true;
     }
@@ -265,16 +227,20 @@ impl Routes {
     /// published any.
     pub fn publish(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) -> bool {
         let before = self.version;
-        self.publish_network_table(cluster, outbox);
-        self.publish_route_table(cluster, worker, outbox);
+        if self.publish_network_table(cluster, outbox) | self.update_route_table(cluster, worker, outbox) {
+            self.version += 1;
+            self.mesh_progress.sent = self.version;
+            outbox.push_now(Effect::Publish { version: self.version, table: self.router.table().clone() });
+        }
         self.version != before
     }
 
-    fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) {
-        let Some(network) = &mut self.network else { return };
+    /// Returns true if the new network table has also changed the route table.
+    fn publish_network_table(&mut self, cluster: &ClusterState, outbox: &mut Outbox) -> bool {
+        let Some(network) = &mut self.network else { return false };
         let old_ingress = network.table().ingress;
-        let NetworkUpdate { changes, ingress_changed, direct_peers } = network.update(cluster);
-        self.has_unpublished_change |= direct_peers.is_some_and(|peers| self.router.set_direct_peers(peers));
+        let NetworkUpdate { changes, ingress_changed, direct_peers } = network.update(cluster, &self.unreachable);
+        let mut routes_changed = direct_peers.is_some_and(|peers| self.router.set_direct_peers(peers));
         let table = network.table();
         if table.ingress != old_ingress {
             self.dirty_services.extend(cluster.store.services().map(|service| service.id));
@@ -285,17 +251,19 @@ impl Routes {
             let internal = table.networks.values().filter(|subnet| subnet.internal).map(|subnet| subnet.prefix);
             let subnets =
                 Subnets { ingress: table.ingress.map(|ingress| ingress.subnet), internal: internal.collect() };
-            self.has_unpublished_change |= self.router.set_subnets(subnets);
+            routes_changed |= self.router.set_subnets(subnets);
         }
         if !changes.is_empty() {
             self.version += 1;
             self.network_progress.sent = self.version;
             outbox.push_now(Effect::UpdateNetwork { version: self.version, changes });
         }
+        routes_changed
     }
 
-    fn publish_route_table(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) {
-        let mut changed = std::mem::take(&mut self.has_unpublished_change);
+    /// Returns true if the route table has changed.
+    fn update_route_table(&mut self, cluster: &ClusterState, worker: &Worker, outbox: &mut Outbox) -> bool {
+        let mut changed = false;
         let services_changed = !self.dirty_services.is_empty();
         for id in std::mem::take(&mut self.dirty_services) {
             let service = cluster.store.service(id).filter(|s| s.ports.iter().any(peer_routing::is_routed));
@@ -325,16 +293,12 @@ impl Routes {
             let down = cluster.members.others().filter(|member| member.liveness == Liveness::Down);
             changed |= self.router.set_down_nodes(down.map(|member| member.node).collect());
         }
-        if changed {
-            self.version += 1;
-            self.mesh_progress.sent = self.version;
-            outbox.push_now(Effect::Publish { version: self.version, table: self.router.table().clone() });
-        }
+        changed
     }
 
     fn endpoint(&self, task: &Task, cluster: &ClusterState, worker: &Worker) -> Option<Endpoint> {
         let node = task.node?;
-        let liveness = liveness_of(node, &cluster.members, self.unreachable());
+        let liveness = liveness_of(node, &cluster.members, &self.unreachable);
         Some(Endpoint {
             task: task.id,
             node,
@@ -350,13 +314,8 @@ impl Routes {
     /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different
     /// services, and make the later service unreachable on that port.
     fn log_port_conflicts(&mut self, store: &Store, outbox: &mut Outbox) {
-        let port_conflicts = self.router.conflicts();
-        if self.port_conflicts == *port_conflicts {
-            return;
-        }
-        let port_conflicts = port_conflicts.clone();
-        let logged = std::mem::replace(&mut self.port_conflicts, port_conflicts.clone());
-        for (key, owner) in port_conflicts.iter().filter(|(key, owner)| logged.get(*key) != Some(*owner)) {
+        let logged = std::mem::replace(&mut self.port_conflicts, self.router.conflicts().clone());
+        for (key, owner) in self.port_conflicts.iter().filter(|(key, owner)| logged.get(*key) != Some(*owner)) {
             outbox.warn(port_conflict_message(*key, *owner, store));
         }
     }
@@ -368,17 +327,15 @@ impl Routes {
     }
 
     /// Records that the address of a local task's container has changed.
-    pub fn address_changed(&mut self, task: TaskId) {
+    pub fn address_changed(&mut self, task: TaskId, store: &Store) {
         self.changed_addresses.insert(task);
-        if let Some(service) = self.service_of(task) {
-            self.mark_task(service, task);
-        }
+        self.mark_task(task, store);
     }
 
     /// Returns true if a port or a virtual IP of this deregistered task has no backend left, so that
     /// clients must wait for the replacement.
     fn is_last_backend(&self, task: TaskId, store: &Store) -> bool {
-        let service = self.service_of(task).and_then(|service| store.service(service));
+        let service = store.task(task).and_then(|task| store.service(task.service));
         let table = self.router.table();
         let was_closed = |p: &PublishedPort| {
             p.protocol == Protocol::Tcp && store.status(task).is_some_and(|s| s.closed_ports.contains(&p.target))
@@ -409,17 +366,10 @@ fn port_options(service: &Service, cluster: &ClusterState) -> BTreeMap<Port, Por
     options.filter(|(_, options)| *options != PortOptions::default()).collect()
 }
 
-fn node_liveness(node: NodeId, members: &Members) -> Liveness {
-    if node == members.me() {
-        return Liveness::Alive;
-    }
-    members.detector.member(node).filter(|_| !members.is_removed(node)).map_or(Liveness::Down, |m| m.liveness)
-}
-
 /// Returns a node's liveness for routing. A member counts as suspect if only other nodes can reach
 /// its agent, or if the tunnel to it is broken, because connections from this node would fail.
 fn liveness_of(node: NodeId, members: &Members, unreachable: &BTreeSet<NodeId>) -> Liveness {
-    let liveness = node_liveness(node, members);
+    let liveness = members.liveness(node);
     let is_cut_off = node != members.me() && (members.detector.is_unresponsive(node) || unreachable.contains(&node));
     if is_cut_off { liveness.max(Liveness::Suspect) } else { liveness }
 }

@@ -5,7 +5,6 @@ use super::liveness_of;
 use crate::cluster::references::Resolver;
 use crate::cluster::{ClusterState, StoreExt};
 use crate::multiset::Multiset;
-use crate::outbox::Outbox;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::network::{NetworkSpec, Subnet, overlaps};
 use peer_model::record::{Hlc, Key, RevisionId};
@@ -27,10 +26,6 @@ pub struct NetworkRoutes {
     me: NodeId,
     ingress: ObjectId,
     builder: TableBuilder,
-    /// The nodes that do not respond to the router's probes.
-    unreachable: BTreeSet<NodeId>,
-    /// Why the router cannot apply its table.
-    failure: Option<String>,
     /// The nodes whose replicas this node can reach on the ingress network. Includes this node if
     /// its own replicas are reachable there.
     ingress_nodes: BTreeSet<NodeId>,
@@ -81,8 +76,6 @@ impl NetworkRoutes {
             me,
             ingress,
             builder: TableBuilder::new(me, ingress),
-            unreachable: BTreeSet::new(),
-            failure: None,
             ingress_nodes: BTreeSet::new(),
             tasks: BTreeMap::new(),
             local_networks: Multiset::default(),
@@ -102,33 +95,6 @@ impl NetworkRoutes {
         self.builder.table()
     }
 
-    /// Returns the nodes that do not respond to the router's probes.
-    pub fn unreachable(&self) -> &BTreeSet<NodeId> {
-        &self.unreachable
-    }
-
-    /// Replaces the unreachable nodes and returns the previous ones. The caller must mark the
-    /// affected nodes and services.
-    pub fn replace_unreachable(&mut self, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        std::mem::replace(&mut self.unreachable, nodes)
-    }
-
-    /// Returns why the router cannot apply its table.
-    pub fn failure(&self) -> Option<&str> {
-        self.failure.as_deref()
-    }
-
-    /// Records the start or the end of a failure of the router, and logs it.
-    pub fn set_failure(&mut self, failure: Option<String>, outbox: &mut Outbox) {
-        if failure != self.failure {
-            outbox.warn(match &failure {
-                Some(reason) => format!("cannot update the cluster network on this node: {reason}"),
-                None => "the cluster network on this node is up to date again".to_owned(),
-            });
-            self.failure = failure;
-        }
-    }
-
     /// Returns a task's ingress address, if this node can reach the task there.
     pub fn ingress_ip(&self, task: &Task) -> Option<Ipv4Addr> {
         let (subnet, node) = (self.table().ingress?.subnet, task.node?);
@@ -136,8 +102,23 @@ impl NetworkRoutes {
         address.filter(|ip| subnet.contains(ip) && self.ingress_nodes.contains(&node))
     }
 
-    /// Records that a task's record or status was changed or deleted.
-    pub fn task_changed(&mut self, id: TaskId, store: &Store) {
+    /// Marks the entries that depend on a record for recomputation.
+    pub fn record_changed(&mut self, key: &Key, store: &Store) {
+        match *key {
+            Key::Task(id) | Key::TaskStatus(id) => self.task_changed(id, store),
+            Key::Service(id) | Key::Revision(id, _) => _ = self.dirty_services.insert(id),
+            // An automatic rollback changes the service's aliases.
+            Key::Rollout(id) | Key::VirtualIps(id) => _ = self.dirty_names.insert(id),
+            Key::NodeDescription(node) | Key::NodeBlocks(node) | Key::Attachments(node) => {
+                self.dirty_nodes.insert(node);
+                self.networks_dirty |= node == self.me;
+            }
+            Key::Cluster | Key::NetworkSettings | Key::IngressNetwork | Key::Subnet(_) => self.networks_dirty = true,
+            _ => {}
+        }
+    }
+
+    fn task_changed(&mut self, id: TaskId, store: &Store) {
         let task = store.task(id).filter(|task| !task.addresses.is_empty() && !task.is_finished(store.status_of(task)));
         let new = task.map(|task| AddressedTask {
             service: task.service,
@@ -164,29 +145,8 @@ impl NetworkRoutes {
         }
     }
 
-    /// Marks a service and all its tasks for recomputation.
-    pub fn service_changed(&mut self, service: ServiceId) {
-        self.dirty_services.insert(service);
-    }
-
-    /// Marks a service's names and virtual IPs for recomputation.
-    pub fn names_changed(&mut self, service: ServiceId) {
-        self.dirty_names.insert(service);
-    }
-
-    /// Marks a node's peer entry, blocks and standalone containers for recomputation.
-    pub fn node_changed(&mut self, node: NodeId) {
-        self.dirty_nodes.insert(node);
-        self.networks_dirty |= node == self.me;
-    }
-
-    /// Records that a subnet or the cluster's settings have changed.
-    pub fn networks_changed(&mut self) {
-        self.networks_dirty = true;
-    }
-
-    /// Recomputes the outdated entries.
-    pub fn update(&mut self, cluster: &ClusterState) -> NetworkUpdate {
+    /// Recomputes the outdated entries. `unreachable` are the nodes that do not respond to probes.
+    pub fn update(&mut self, cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> NetworkUpdate {
         let peers_dirty = self.networks_dirty || !self.dirty_nodes.is_empty();
         if std::mem::take(&mut self.networks_dirty) {
             self.update_networks(cluster);
@@ -197,10 +157,11 @@ impl NetworkRoutes {
             let (blocks, attachments) = (cluster.store.node_blocks(node), cluster.store.attachments(node));
             self.builder.update_node(node, blocks.filter(|_| is_member), attachments.filter(|_| is_member));
             self.builder.set_peer(node, self.peer(node, cluster).filter(|_| is_member && node != self.me));
-            let changed = match self.is_on_ingress(node, &cluster.store) {
-                true => self.ingress_nodes.insert(node),
-                false => self.ingress_nodes.remove(&node),
-            };
+            let changed =
+                match self.is_on_ingress(node, &cluster.store) && (node == self.me || !unreachable.contains(&node)) {
+                    true => self.ingress_nodes.insert(node),
+                    false => self.ingress_nodes.remove(&node),
+                };
             ingress_changed.extend(changed.then_some(node));
         }
         for service in std::mem::take(&mut self.dirty_services) {
@@ -210,7 +171,7 @@ impl NetworkRoutes {
         }
         for (service, id) in std::mem::take(&mut self.dirty_tasks) {
             let task = cluster.store.task(id).filter(|task| task.service == service && self.tasks.contains_key(&id));
-            let input = task.and_then(|task| self.task_input(task, cluster));
+            let input = task.and_then(|task| self.task_input(task, cluster, unreachable));
             self.builder.update_task(service, id, input.as_ref());
         }
         for service in std::mem::take(&mut self.dirty_names) {
@@ -236,7 +197,7 @@ impl NetworkRoutes {
 
     fn is_on_ingress(&self, node: NodeId, store: &Store) -> bool {
         let is_connected = match self.table().peers.get(&node) {
-            Some(peer) => peer.router.is_some() && !self.unreachable.contains(&node),
+            Some(peer) => peer.router.is_some(),
             None => node == self.me && self.table().ingress.is_some(),
         };
         let network = store.description(node).and_then(|description| description.network.available());
@@ -312,9 +273,14 @@ impl NetworkRoutes {
         self.builder.update_service(id, &ServiceInput { names, virtual_ips });
     }
 
-    fn task_input<'a>(&self, task: &'a Task, cluster: &ClusterState) -> Option<TaskInput<'a>> {
+    fn task_input<'a>(
+        &self,
+        task: &'a Task,
+        cluster: &ClusterState,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> Option<TaskInput<'a>> {
         let (node, spec, status) = (task.node?, cluster.specs.get(task.revision), cluster.store.status_of(task));
-        let liveness = liveness_of(node, &cluster.members, &self.unreachable);
+        let liveness = liveness_of(node, &cluster.members, unreachable);
         let is_routable = peer_routing::is_routable(task, status, liveness);
         let awaits_ports = !is_routable && peer_routing::open_ports(task, status, liveness).is_some();
         let (name, dns) = (String::new(), DnsClient { networks: Vec::new(), forwards: false });
@@ -323,8 +289,8 @@ impl NetworkRoutes {
         if !task.addresses.keys().any(|network| self.table().networks.contains_key(network)) {
             return Some(input);
         }
-        let service_name = cluster.store.service(task.service).map(|s| &s.name).or(spec.map(|spec| &spec.name));
-        input.name = task.name(service_name.map_or("", String::as_str));
+        input.name =
+            task.name(cluster.specs.service_name(task.service, task.revision, &cluster.store).unwrap_or_default());
         let short_id = || Some(status?.container_id.as_deref()?.get(..SHORT_ID_LEN)?.to_owned());
         input.hostname = spec.and_then(|spec| hostname(task, node, spec, &cluster.store)).or_else(short_id);
         if let Some(spec) = spec.filter(|_| node == self.me) {

@@ -51,3 +51,13 @@ fn requests_share_one_confirmation_after_records_and_routes_are_applied() {
     assert_eq!(confirmations(&mut node, Event::Mesh(MeshEvent::Applied { version })), [60]);
     assert_eq!(node.core.deregistrations.pending_confirmations(), 40);
 }
+
+#[test]
+fn missing_record_is_fetched_only_when_request_is_repeated() {
+    let Core { cluster, deregistrations, .. } = &mut SingleNode::new_leader().core;
+    deregistrations.handle_request(OTHER, (LOG, 1), &mut cluster.store);
+    assert_eq!(cluster.store.poll_output(), None);
+    deregistrations.handle_request(OTHER, (LOG, 1), &mut cluster.store);
+    let output = cluster.store.poll_output();
+    assert!(matches!(output, Some(peer_store::Output::Send { to: OTHER, message: Message::CompareHash { .. } })));
+}

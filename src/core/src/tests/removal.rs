@@ -25,7 +25,7 @@ fn node_stays_unless_a_member_sends_its_own_removal_record() {
     }
     node.core.cluster.members.remove(OTHER);
     node.handle(removal_from(OTHER));
-    assert!(!node.core.inspect().is_removed(ME));
+    assert!(!node.core.query().is_removed(ME));
 }
 
 #[test]
@@ -33,9 +33,9 @@ fn last_node_cannot_be_removed_but_can_leave() {
     let mut node = SingleNode::new_leader();
     let error = node.request(Request::RemoveNode { id: ME, force: true }).unwrap_err();
     assert_eq!(error, RequestError::LastNode { hostname: "one".to_owned() });
-    assert!(!node.core.inspect().is_removed(ME));
+    assert!(!node.core.query().is_removed(ME));
     node.request(Request::Leave).unwrap();
-    assert!(node.core.inspect().is_removed(ME));
+    assert!(node.core.query().is_removed(ME));
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn received_removal_survives_a_crash() {
     let mut node = SingleNode::new_leader();
     node.handle(removal_from(OTHER));
     let boot = Boot { durable: node.disk.clone(), first_boot: None, ..SingleNode::boot_config() };
-    assert!(Core::boot(boot, node.now()).unwrap().inspect().is_removed(ME));
+    assert!(Core::boot(boot, node.now()).unwrap().query().is_removed(ME));
 }
 
 /// Members ban a removed node immediately, so replication rarely delivers the removal record.
@@ -179,10 +179,10 @@ fn removed_node_stays_banned_after_its_records_are_collected() {
     let record = Record { seq: 1, ..codec::decode(&spec_record(OTHER, false), 1_000).unwrap() };
     let push = Message::Push { records: vec![record] };
     core.handle(Event::Message { from: OTHER, bytes: codec::encode(&push) }, node.now());
-    assert!(core.inspect().is_removed(OTHER) && core.cluster.store.record(&Key::NodeSpec(OTHER)).is_none());
+    assert!(core.query().is_removed(OTHER) && core.cluster.store.record(&Key::NodeSpec(OTHER)).is_none());
 
     let bytes = core.query().removal_records().remove(&OTHER).unwrap();
     let mut removed = Core::boot(Boot { node: OTHER, ..SingleNode::boot_config() }, node.now()).unwrap();
     removed.handle(Event::RemovalRecord { from: ME, bytes }, node.now());
-    assert!(removed.inspect().is_removed(OTHER));
+    assert!(removed.query().is_removed(OTHER));
 }
