@@ -246,9 +246,8 @@ impl Store {
                 store.versions.set(log, number);
             }
         }
-        // Generation 0 is reserved for early agent versions.
         let mut generation = (generation ^ (generation >> 32)) as u32;
-        while generation == 0 || store.previous_generations.contains_key(&generation) {
+        while store.previous_generations.contains_key(&generation) {
             generation = generation.wrapping_add(1);
         }
         if is_injected(Bug::ReusesLogAfterRestart) {
@@ -449,11 +448,6 @@ impl Store {
         self.records.tasks_on(node)
     }
 
-    /// Iterates over the ids of the tasks that have a tombstone.
-    pub fn deleted_tasks(&self) -> impl Iterator<Item = TaskId> {
-        self.records.tombstones().filter_map(|r| if let Key::Task(id) = r.key { Some(id) } else { None })
-    }
-
     /// Returns the task with this id.
     pub fn task(&self, id: TaskId) -> Option<&Task> {
         match self.get(&Key::Task(id))? {
@@ -611,7 +605,7 @@ impl Store {
     fn next_seq(&mut self) -> u64 {
         if self.own_number == u32::MAX {
             // The numbers of this log are exhausted, so start a new log.
-            self.own_log.generation = self.own_log.generation.wrapping_add(1).max(1);
+            self.own_log.generation = self.own_log.generation.wrapping_add(1);
             self.own_number = 0;
         }
         self.own_number += 1;
