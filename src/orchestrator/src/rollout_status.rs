@@ -110,12 +110,16 @@ impl ServiceReconciler<'_> {
     ///
     /// This is the previous revision, unless its rollout did not complete or never started. That
     /// happens when an operator scales a paused service, updates after a failed manual rollback, or
-    /// when two updates follow each other immediately.
+    /// when two updates follow each other immediately. A manual rollback in progress counts as
+    /// complete, because the operator has rejected the revision that it started from.
     fn last_good_revision(&self) -> Option<RevisionId> {
         let previous = self.service.previous?;
         let is_completed = |state| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
         let incomplete = self.stored_rollout.filter(|r| !is_completed(r.state));
-        let incomplete_from = incomplete.and_then(|r| r.from).filter(|from| self.specs.contains_key(from));
+        // An automatic rollback names the task whose failure started it.
+        let is_manual_rollback = |r: &Rollout| r.state == RolloutState::RollbackStarted && r.failed_task().is_none();
+        let last_good = |r: &Rollout| if is_manual_rollback(r) { Some(r.to) } else { r.from };
+        let incomplete_from = incomplete.and_then(last_good).filter(|from| self.specs.contains_key(from));
         incomplete_from.or_else(|| self.serving_revision_other_than(previous)).or(Some(previous))
     }
 

@@ -42,6 +42,26 @@ fn constraint_update_starts_rollout_and_waits_for_suitable_node() {
 }
 
 /// Regression found by the simulator: the rollback target's record had been deleted.
+/// Regression: the service returned to the revision that the operator was leaving.
+#[test]
+fn failed_update_during_manual_rollback_restores_rollback_target() {
+    for updates in [1, 2] {
+        let mut harness = Harness::running(4, &Deployment::default());
+        harness.behavior = |tag| if tag == "3" { Behavior::Crashes } else { Behavior::Serves };
+        let first = harness.service.current;
+        let second = harness.deploy(&Deployment { tag: "2", ..Deployment::default() });
+        harness.run_until("the update", |s| s.rollout_state() == Some(RolloutState::Completed));
+        (harness.service.current, harness.service.previous) = (first, Some(second));
+        harness.service.rolled_back = true;
+        harness.run_until("the rollback replaces a task", |s| s.serving_count(first) == 1);
+        for _ in 0..updates {
+            harness.deploy(&Deployment { tag: "3", failure_action: "rollback", ..Deployment::default() });
+        }
+        harness.run_until("the automatic rollback", |s| s.rollout_state() == Some(RolloutState::RollbackCompleted));
+        assert_eq!(harness.serving_count(first), 4, "after {updates} updates");
+    }
+}
+
 #[test]
 fn update_pauses_when_rollback_target_is_missing() {
     let mut harness = Harness::running(4, &Deployment::default());
