@@ -4,7 +4,8 @@
 //! them. `peer events` and `peer top` use that endpoint.
 //!
 //! Invariants: the log is bounded, a listener never slows down the agent, and a slow listener
-//! receives the number of events that it missed.
+//! receives the number of events that it missed. A listener that starts at an evicted event is
+//! notified too.
 
 use peer_api_types::{Actor, Event, Scope, StringMap};
 use peer_core::cluster_events::ClusterEvent;
@@ -65,6 +66,8 @@ struct EventBuffer {
     /// The total number of events ever added.
     count: u64,
     last_nano: u64,
+    /// The timestamp of the newest evicted event.
+    evicted_nano: Option<u64>,
 }
 
 impl EventBuffer {
@@ -79,6 +82,8 @@ impl EventBuffer {
 pub struct EventBatch {
     /// The number of earlier events that were evicted before the listener read them.
     pub lost: u64,
+    /// True if an unknown number of requested events were evicted before the listener started.
+    pub is_truncated: bool,
     /// The events, oldest first.
     pub events: Vec<Arc<RecordedEvent>>,
 }
@@ -88,8 +93,9 @@ impl EventBatch {
     /// message comes first.
     pub fn messages(&self, filter: impl Fn(&RecordedEvent) -> bool) -> Vec<Event> {
         let at = self.events.first().map_or(0, |event| event.time_nano.saturating_sub(1));
-        let lost = (self.lost > 0).then(|| {
-            let attributes = StringMap::from([("count".to_owned(), self.lost.to_string())]);
+        let lost = (self.lost > 0 || self.is_truncated).then(|| {
+            let count = (!self.is_truncated).then(|| ("count".to_owned(), self.lost.to_string()));
+            let attributes: StringMap = count.into_iter().collect();
             message("events", "lost", Actor { id: String::new(), attributes }, at)
         });
         let events = self.events.iter().filter(|event| filter(event)).map(|event| event.to_api());
@@ -108,7 +114,7 @@ impl EventLog {
             buffer.last_nano = time_nano;
             buffer.count += 1;
             if buffer.events.len() == MAX_RETAINED_EVENTS {
-                buffer.events.pop_front();
+                buffer.evicted_nano = buffer.events.pop_front().map(|event| event.time_nano);
             }
             buffer.events.push_back(Arc::new(RecordedEvent { time_nano, cluster_event }));
         }
@@ -120,7 +126,7 @@ impl EventLog {
     /// Returns a listener for future events.
     pub fn listen(&self) -> EventListener {
         let next = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner).count;
-        EventListener { events: self.clone(), next, count: self.0.count.subscribe() }
+        EventListener { events: self.clone(), next, is_truncated: false, count: self.0.count.subscribe() }
     }
 
     /// Returns a listener that starts with the retained events at or after `nano`.
@@ -128,14 +134,15 @@ impl EventLog {
         let buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
         let earlier = buffer.events.partition_point(|event| event.time_nano < nano);
         let next = buffer.first_sequence() + earlier as u64;
-        EventListener { events: self.clone(), next, count: self.0.count.subscribe() }
+        let is_truncated = buffer.evicted_nano.is_some_and(|evicted| evicted >= nano);
+        EventListener { events: self.clone(), next, is_truncated, count: self.0.count.subscribe() }
     }
 
     /// Returns a listener that starts with the last `count` retained events.
     pub fn listen_from_last(&self, count: u64) -> EventListener {
         let buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
         let next = buffer.count.saturating_sub(count).max(buffer.first_sequence());
-        EventListener { events: self.clone(), next, count: self.0.count.subscribe() }
+        EventListener { events: self.clone(), next, is_truncated: false, count: self.0.count.subscribe() }
     }
 }
 
@@ -144,6 +151,8 @@ pub struct EventListener {
     events: EventLog,
     /// The sequence number of the next event to read.
     next: u64,
+    /// The value of [`EventBatch::is_truncated`] for the next batch.
+    is_truncated: bool,
     count: watch::Receiver<u64>,
 }
 
@@ -155,7 +164,7 @@ impl EventListener {
         let from = (self.next + lost - buffer.first_sequence()) as usize;
         let events: Vec<_> = buffer.events.iter().skip(from).take(MAX_BATCH).cloned().collect();
         self.next += lost + events.len() as u64;
-        EventBatch { lost, events }
+        EventBatch { lost, is_truncated: std::mem::take(&mut self.is_truncated), events }
     }
 
     /// Waits for at least one event and returns the next batch.

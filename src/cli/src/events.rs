@@ -59,6 +59,9 @@ pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -
     let parameters: Vec<(&str, &str)> = candidates.into_iter().filter(|(_, value)| !value.is_empty()).collect();
     let mut lines = JsonLines::open(client, &with_query("/events", &parameters)).await?;
     while let Some(event) = lines.next::<Value>().await? {
+        if event["Type"] == "events" && event["Action"] == "lost" {
+            console.warn("some events are missing, because the node keeps only its most recent events");
+        }
         let line = match args.format.as_deref() {
             None | Some("") => format_event(&serde_json::from_value(event).map_err(invalid_event)?),
             Some("json") => event.to_string(),
@@ -171,6 +174,18 @@ mod tests {
         assert_eq!(out, "service/swarm web\n".repeat(2));
         let (_, out, _) = run_events(args(Some("json"))).await;
         assert_eq!(serde_json::from_str::<Value>(out.lines().next().unwrap()).unwrap(), event());
+    }
+
+    #[tokio::test]
+    async fn lost_events_cause_warning_in_every_format() {
+        let lost = json!({ "Type": "events", "Action": "lost", "scope": "swarm", "time": 1, "timeNano": 1,
+            "Actor": { "ID": "", "Attributes": {} } });
+        let agent = FakeAgent::start(move |_| (200, crate::testing::json_lines_response(&[event(), lost.clone()])));
+        for format in [None, Some("json"), Some("{{.Actor.ID}}")] {
+            let (mut console, _, err) = console(false);
+            events(&args(format), &agent.client(), &mut console).await.unwrap();
+            assert_eq!(err.text().matches("some events are missing").count(), 1, "{}", err.text());
+        }
     }
 
     #[tokio::test]

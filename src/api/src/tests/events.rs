@@ -1,7 +1,7 @@
 //! Tests of `/events` with a fake engine that disconnects and returns.
 
 use super::Server;
-use crate::events::EventLog;
+use crate::events::{EventLog, MAX_RETAINED_EVENTS};
 use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
 use peer_model::time::WallTime;
 use serde_json::Value;
@@ -122,6 +122,24 @@ async fn since_and_until_select_stored_events() {
     assert_eq!(client.next().await, None);
     let mut none = Client::open(&server, "/events?since=1&until=6&filters=%7B%22service%22%3A%5B%22db%22%5D%7D").await;
     assert_eq!(none.next().await, None);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn since_before_oldest_stored_event_reports_loss() {
+    let server = Server::start(None).await;
+    for n in 0..MAX_RETAINED_EVENTS + 2 {
+        emit_event(&server.events, &format!("s{n}"));
+    }
+    // The events `s0` and `s1` were evicted. The report of a loss has no actor id.
+    for (since, expected) in [("1", &["", "s2"][..]), ("5.000000001", &["", "s2"]), ("5.000000002", &["s2"])] {
+        let mut client = Client::open(&server, &format!("/events?since={since}&until=5.000000002")).await;
+        let mut ids = Vec::new();
+        while let Some(id) = client.next().await {
+            ids.push(id);
+        }
+        assert_eq!(ids, expected, "since {since}");
+    }
     server.stop().await;
 }
 
