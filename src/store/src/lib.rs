@@ -291,6 +291,11 @@ impl Store {
         self.records.len()
     }
 
+    /// Returns the number of tombstones.
+    pub fn tombstone_count(&self) -> usize {
+        self.records.tombstone_count()
+    }
+
     /// Returns true if there are no records and no tombstones.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()

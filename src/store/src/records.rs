@@ -110,6 +110,11 @@ impl RecordIndex {
         self.by_key.len()
     }
 
+    /// Returns the number of tombstones.
+    pub fn tombstone_count(&self) -> usize {
+        self.tombstones.len()
+    }
+
     /// Returns true if there are no records and no tombstones.
     pub fn is_empty(&self) -> bool {
         self.by_key.is_empty()

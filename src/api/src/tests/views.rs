@@ -260,6 +260,7 @@ pub fn snapshot() -> Snapshot {
         task_history: peer_model::limits::DEFAULT_TASK_HISTORY,
         rebalance_policy: Default::default(),
         records: 17,
+        tombstones: 0,
         disk_error: None,
         conflicts: Vec::new(),
         rejected_records: 0,

@@ -255,8 +255,10 @@ pub struct ClusterView {
     pub task_history: usize,
     /// When the leader rebalances services by itself.
     pub rebalance_policy: RebalancePolicy,
-    /// The number of records in the local store.
+    /// The number of records in the local store, excluding tombstones.
     pub records: usize,
+    /// The number of tombstones in the local store.
+    pub tombstones: usize,
     /// The error message while disk writes are failing.
     pub disk_error: Option<String>,
     /// A message for each recent pending write of this node that lost to another write.

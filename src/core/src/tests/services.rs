@@ -27,6 +27,18 @@ fn recreated_service_has_no_history() {
 }
 
 #[test]
+fn removed_object_is_not_counted_as_record() {
+    let mut node = SingleNode::new_leader();
+    let (kind, before) = (ObjectKind::Config, node.core.query().cluster().records);
+    let create = Request::CreateObject { kind, spec_json: r#"{"Name": "a"}"#.into(), data: Vec::new() };
+    let id = node.request(create).unwrap().id.parse().unwrap();
+    assert_eq!(node.core.query().cluster().records, before + 1);
+    node.request(Request::RemoveObject { kind, id }).unwrap();
+    let cluster = node.core.query().cluster();
+    assert_eq!((cluster.records, cluster.tombstones), (before, 1));
+}
+
+#[test]
 fn id_of_removed_object_does_not_refer_to_its_successor() {
     for (kind, template) in [
         (

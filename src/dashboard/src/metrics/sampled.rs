@@ -47,7 +47,8 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
         "Epoch of the voter set. It increases when the voter set is rebuilt by `peer cluster recover`",
         cluster.voter_set_epoch,
     );
-    scrape.gauge("records", "Replicated records stored on this node", cluster.records);
+    scrape.gauge("records", "Replicated records stored on this node, excluding tombstones", cluster.records);
+    scrape.gauge("tombstones", "Records of deletions that this node has not collected yet", cluster.tombstones);
     scrape.counter("records_refused", "Records from other nodes that this node rejected", cluster.rejected_records);
     scrape.gauge("disk_failing", "1 while the agent's disk writes fail", u64::from(cluster.disk_error.is_some()));
 
