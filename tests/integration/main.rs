@@ -26,6 +26,7 @@ mod engine_conformance;
 mod events;
 mod logging;
 mod networks;
+mod overload;
 mod peer_cli;
 mod remote_api;
 mod security;

@@ -2,6 +2,10 @@
 //!
 //! Load must not delay failure detection or the lease. Due timers, finished disk writes, gossip and
 //! lease messages therefore come first. All other queues take turns, so none of them starves.
+//! A query can take far longer than any other turn, so queries get at most half of the time while
+//! records or engine events wait.
+//!
+//! The loop has its own thread. It must spawn no task there, because that task would delay it.
 
 use crate::address::{AdvertisedAddress, Host};
 use crate::duplicate::{self, RefusedAgent};
@@ -34,6 +38,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -43,9 +48,6 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After this many urgent events in a row, the other queues get a turn.
 const MAX_URGENT_STREAK: usize = 64;
-/// After working for this long, the loop yields. The transport's tasks that it has woken wait for
-/// the same thread, and the runtime may have no other thread that polls the sockets.
-const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The drivers that the loop controls.
 pub struct Drivers {
@@ -67,6 +69,8 @@ pub struct Drivers {
 /// The handlers of the streams that other agents open, except for the mesh's tunnels.
 #[derive(Clone)]
 pub struct StreamHandlers {
+    /// The runtime of all handlers, including the mesh's.
+    pub runtime: Handle,
     pub logs: LogService,
     pub node_stats: NodeStats,
     pub probes: ProbeService,
@@ -109,8 +113,8 @@ pub struct EventLoop {
     leaving: bool,
     /// True during the first start, until the first write is durable.
     bootstrapping: bool,
-    /// The time spent on events and queries since the loop last yielded.
-    busy_for: Duration,
+    /// Until this time, commands wait if records or engine events are queued.
+    commands_deferred_until: Instant,
 }
 
 impl EventLoop {
@@ -135,7 +139,7 @@ impl EventLoop {
             removed: false,
             leaving: false,
             bootstrapping: first_start,
-            busy_for: Duration::ZERO,
+            commands_deferred_until: Instant::now(),
         }
     }
 
@@ -154,10 +158,6 @@ impl EventLoop {
         let mut condition_check = aligned_interval(CONDITION_CHECK_INTERVAL);
         let mut urgent_streak = 0;
         while self.exit_reason.is_none() {
-            if self.busy_for >= TIME_SLICE {
-                self.busy_for = Duration::ZERO;
-                tokio::task::yield_now().await;
-            }
             if let Some(refusal) = self.drivers.net.refusal() {
                 let (me, condition) = (self.identity.node(), &self.observers.condition);
                 let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
@@ -170,6 +170,8 @@ impl EventLoop {
                 continue;
             }
             urgent_streak = 0;
+            let has_backlog = inputs.net.has_backlog() || !inputs.engine.is_empty();
+            let accepts_command = !has_backlog || Instant::now() >= self.commands_deferred_until;
             tokio::select! {
                 () = stop.cancelled() => break,
                 () = tokio::time::sleep(self.time_to_deadline()) => self.handle_event(Event::Wake),
@@ -182,7 +184,7 @@ impl EventLoop {
                 Some(event) = inputs.mesh.recv() => self.handle_event(Event::Mesh(event)),
                 Some(event) = inputs.network.recv() => self.handle_event(Event::Network(event)),
                 Some(report) = inputs.attachments.recv() => self.handle_event(Event::Attachments(report)),
-                Some(command) = inputs.commands.recv() => self.on_command(command),
+                Some(command) = inputs.commands.recv(), if accepts_command => self.on_command(command),
                 _ = condition_check.tick() => self.check_condition(),
                 _ = renewal.tick() => {
                     self.renew_certificate();
@@ -246,7 +248,7 @@ impl EventLoop {
     }
 
     fn handle_event(&mut self, event: Event) {
-        let (started_at, now) = (Instant::now(), self.clock.now());
+        let now = self.clock.now();
         self.core.handle(event, now);
         if let Some(trace) = &mut self.observers.trace {
             trace.record_state(&self.core, now);
@@ -261,7 +263,6 @@ impl EventLoop {
         self.observers.metrics.record_events(&cluster_events);
         self.observers.events.add(cluster_events);
         self.execute_effects();
-        self.busy_for += started_at.elapsed();
     }
 
     /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
@@ -329,9 +330,9 @@ impl EventLoop {
 
     /// Passes an incoming stream to the handler that its first byte selects.
     fn dispatch_stream(&self, from: NodeId, send: peer_transport::SendStream, mut recv: peer_transport::RecvStream) {
-        let (mesh, StreamHandlers { logs, node_stats, probes, volumes }) =
+        let (mesh, StreamHandlers { runtime, logs, node_stats, probes, volumes }) =
             (self.drivers.mesh.clone(), self.drivers.streams.clone());
-        tokio::spawn(async move {
+        runtime.spawn(async move {
             match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
                 Ok(Ok(logs::STREAM_KIND)) => logs.serve(send, recv).await,
                 Ok(Ok(node_stats::STREAM_KIND)) => node_stats.serve(send, recv).await,
@@ -352,7 +353,7 @@ impl EventLoop {
             Command::Query(query) => {
                 let started_at = Instant::now();
                 query(&self.core);
-                self.busy_for += started_at.elapsed();
+                self.commands_deferred_until = Instant::now() + started_at.elapsed();
             }
             Command::Request(request, span, reply) => {
                 self.next_request += 1;

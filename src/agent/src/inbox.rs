@@ -37,6 +37,11 @@ impl Inbox {
         None
     }
 
+    /// Returns true if messages that were overtaken are still waiting.
+    pub fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
     /// Waits for the oldest event of any kind. Cancel-safe.
     pub async fn recv(&mut self) -> Option<NetEvent> {
         let Some(event) = self.backlog.pop_front() else { return self.events.recv().await };

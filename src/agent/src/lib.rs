@@ -3,6 +3,9 @@
 //! The loop owns the core, and all other tasks reach it through channels. The core therefore needs
 //! no lock and never awaits while it handles an event.
 //!
+//! The loop and the transport each have a `dedicated_runtime`. Everything else runs on the runtime
+//! that starts the agent, so its load cannot delay gossip or the lease.
+//!
 //! - `run` is the lifecycle of the process, and `options` holds its configuration.
 //! - `preflight`, `bootstrap`, `data_plane`, `cluster_network` and `api_tls` are steps of the
 //!   startup.
@@ -19,6 +22,7 @@ mod api_tls;
 mod bootstrap;
 mod cluster_network;
 mod data_plane;
+mod dedicated_runtime;
 mod duplicate;
 mod event_loop;
 mod inbox;
@@ -33,6 +37,7 @@ pub use options::{AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshCh
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use run::run;
 
+use crate::dedicated_runtime::DedicatedRuntime;
 use crate::event_loop::{Drivers, EventLoop, Inputs, Observers, StreamHandlers};
 use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
@@ -67,6 +72,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -82,7 +88,7 @@ const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a newly joined node checks whether the other nodes have registered it.
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// An agent running in this process.
+/// An agent running in this process. Dropping it aborts its event loop and its transport.
 pub struct Agent {
     /// Sends requests and queries to the agent's event loop.
     pub handle: AgentHandle,
@@ -101,6 +107,7 @@ pub struct Agent {
     net: Net,
     stop: CancellationToken,
     task: JoinHandle<ExitReason>,
+    _runtimes: [DedicatedRuntime; 2],
 }
 
 /// A startup failure that comes with advice for the operator.
@@ -226,8 +233,10 @@ impl Agent {
         let (commands, command_queue) = mpsc::channel(MAX_COMMANDS);
         let handle = AgentHandle::new(commands);
         let removed_nodes = core.query().removal_records();
-        let (net, net_events) = start_net(&config, &identity, &removed_nodes, &handle).await?;
-        let (stop_on_error, net_on_error) = (stop_unless_started.disarm(), net.clone());
+        let loop_runtime = DedicatedRuntime::start("peer-event-loop")?;
+        let net_runtime = DedicatedRuntime::start("peer-transport")?;
+        let (net, net_events) = start_net(&config, &identity, &removed_nodes, &handle, net_runtime.handle()).await?;
+        stop_unless_started.disarm();
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
             let owner = ContainerOwner { cluster: identity.cluster(), node: identity.node() };
@@ -279,8 +288,8 @@ impl Agent {
                 Some(api_socket) => api_socket.set_member(api),
                 None => serve_api(&config, api).await?,
             }
-            let agent_net = net.clone();
-            let streams = StreamHandlers { logs, node_stats, probes, volumes };
+            let net = net.clone();
+            let streams = StreamHandlers { runtime: Handle::current(), logs, node_stats, probes, volumes };
             let drivers = Drivers { net, disk, engine, mesh, router, bridges, cipher, streams, dir, address };
             let observers = Observers { counters, metrics, events, trace, condition: handle.condition().clone() };
             let inputs = Inputs {
@@ -293,28 +302,31 @@ impl Agent {
                 commands: command_queue,
             };
             let event_loop = EventLoop::new(core, identity.clone(), clock, drivers, observers, first_start);
-            let task = tokio::spawn(event_loop.run(inputs, stop.clone()));
-            let node = identity.node();
-            Ok(Self {
-                handle,
-                node,
-                identity,
-                addr,
-                first_start,
-                created_cluster,
-                dashboard_url,
-                net: agent_net,
-                stop,
-                task,
-            })
+            let task = loop_runtime.handle().spawn(event_loop.run(inputs, stop.clone()));
+            anyhow::Ok((dashboard_url, task))
         };
-        let started: anyhow::Result<Self> = start_drivers.await;
-        if started.is_err() {
-            // Free the port: in standby mode, this process may try to start again.
-            stop_on_error.cancel();
-            net_on_error.close().await;
-        }
-        started
+        let (dashboard_url, task) = match start_drivers.await {
+            Ok(started) => started,
+            Err(error) => {
+                // Free the port: in standby mode, this process may try to start again.
+                stop.cancel();
+                net.close().await;
+                return Err(error);
+            }
+        };
+        Ok(Self {
+            handle,
+            node: identity.node(),
+            identity,
+            addr,
+            first_start,
+            created_cluster,
+            dashboard_url,
+            net,
+            stop,
+            task,
+            _runtimes: [loop_runtime, net_runtime],
+        })
     }
 
     /// Stops gracefully: hands over the lease, notifies the peers and leaves the containers
@@ -374,18 +386,23 @@ async fn serve_api(config: &AgentConfig, api: Arc<Api>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts the QUIC transport. Retries while the port is in use, because an agent that just exited
-/// in this process holds it until its connections have drained.
+/// Starts the QUIC transport on `runtime`. Retries while the port is in use, because an agent that
+/// just exited in this process holds it until its connections have drained.
 async fn start_net(
     config: &AgentConfig,
     identity: &Arc<Identity>,
     removed: &BTreeMap<NodeId, Vec<u8>>,
     handle: &AgentHandle,
+    runtime: &Handle,
 ) -> Result<(Net, mpsc::Receiver<NetEvent>), NetError> {
     let deadline = Instant::now() + PORT_BIND_TIMEOUT;
     loop {
         let net_config = NetConfig { banned: removed.clone(), ..NetConfig::new(config.listen, identity.clone()) };
-        match Net::start(net_config, join_service(handle.clone())) {
+        let started = {
+            let _runtime = runtime.enter();
+            Net::start(net_config, join_service(handle.clone()))
+        };
+        match started {
             Err(NetError::Listen { error, .. })
                 if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline =>
             {

@@ -3,8 +3,14 @@
 use peer_core::Core;
 use peer_core::io::{Reply, Request, RequestError};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::Span;
+
+/// Limits the queries whose results have not been received yet. The loop has its own thread, so it
+/// could otherwise copy the cluster's state for every client before the first handler has run. Those
+/// handlers would then all be queued ahead of the data plane.
+const MAX_CONCURRENT_QUERIES: usize = 4;
 
 /// A read-only function of the core. It runs inside the agent loop, so it must be fast.
 pub type CoreQuery = Box<dyn FnOnce(&Core) + Send>;
@@ -21,6 +27,7 @@ pub enum Command {
 #[derive(Clone)]
 pub struct AgentHandle {
     commands: mpsc::Sender<Command>,
+    query_slots: Arc<Semaphore>,
     condition: Arc<AgentCondition>,
 }
 
@@ -52,7 +59,7 @@ impl AgentCondition {
 impl AgentHandle {
     /// Wraps the sending end of the agent's command channel.
     pub fn new(commands: mpsc::Sender<Command>) -> Self {
-        Self { commands, condition: Arc::default() }
+        Self { commands, query_slots: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)), condition: Arc::default() }
     }
 
     /// Returns the problems that the agent loop reports.
@@ -74,11 +81,19 @@ impl AgentHandle {
     ) -> Result<T, RequestError> {
         let (reply, receiver) = oneshot::channel();
         let query: CoreQuery = Box::new(move |core| {
-            // The caller may have stopped waiting.
-            let _ = reply.send(query(core));
+            // The caller may stop waiting before or during the query.
+            if !reply.is_closed() {
+                let _ = reply.send(query(core));
+            }
         });
-        self.send(Command::Query(query)).await?;
-        receiver.await.map_err(|_| self.failure())
+        // A separate task holds the slot, because a caller with a slow client may stop polling.
+        let handle = self.clone();
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            let _slot = handle.query_slots.acquire().await.ok()?;
+            handle.send(Command::Query(query)).await.ok()?;
+            receiver.await.ok()
+        }));
+        task.await.ok().flatten().ok_or_else(|| self.failure())
     }
 
     async fn send(&self, command: Command) -> Result<(), RequestError> {
@@ -87,5 +102,26 @@ impl AgentHandle {
 
     fn failure(&self) -> RequestError {
         self.condition.failure.get().cloned().unwrap_or(RequestError::Stopping)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use std::time::Duration;
+
+    #[tokio::test(start_paused = true)]
+    async fn queries_are_limited_and_stalled_callers_hold_no_slot() {
+        let (commands, mut queue) = mpsc::channel(100);
+        let handle = AgentHandle::new(commands);
+        let mut callers: Vec<_> = (0..2 * MAX_CONCURRENT_QUERIES).map(|_| Box::pin(handle.query(|_| ()))).collect();
+        assert!(callers.iter_mut().all(|caller| caller.now_or_never().is_none()));
+        for _ in 0..2 {
+            // The paused clock advances only when all tasks are idle.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert_eq!(queue.len(), MAX_CONCURRENT_QUERIES);
+            while queue.try_recv().is_ok() {}
+        }
     }
 }

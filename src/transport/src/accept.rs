@@ -27,7 +27,7 @@ pub async fn run(state: Arc<NetState>) {
             continue;
         }
         match state.handshake_limiter.try_acquire(incoming.remote_address().ip()) {
-            Some(slot) => drop(state.tasks.spawn(handle_incoming(state.clone(), incoming, slot))),
+            Some(slot) => state.spawn(handle_incoming(state.clone(), incoming, slot)),
             None => incoming.refuse(),
         }
     }

@@ -290,7 +290,8 @@ pub struct Net {
 
 impl Net {
     /// Binds the socket and starts the background tasks. Returns the handle and the event queue.
-    /// Must be called within a tokio runtime.
+    /// Must be called within a tokio runtime. All of the transport's tasks run on that runtime, even
+    /// if the handle is used on another one.
     ///
     /// # Errors
     /// Fails if the address cannot be bound, the identity is unusable for TLS, or no randomness is
@@ -324,7 +325,7 @@ impl Net {
             link_events: link_event_sender,
             join,
         }));
-        state.tasks.spawn(accept::run(state.clone()));
+        state.spawn(accept::run(state.clone()));
         tokio::spawn(maintenance::run(Arc::downgrade(&state)));
         tokio::spawn(forward_link_events(link_events, events));
         Ok((Self { state }, receiver))
@@ -371,7 +372,7 @@ impl Net {
     /// Reports to the agent at `addr` that this refused agent is still running. `node` may be this
     /// node's own id.
     pub fn report_duplicate(&self, node: NodeId, addr: SocketAddr) {
-        tokio::spawn(dial::report_duplicate(self.state.clone(), node, addr));
+        self.state.runtime.spawn(dial::report_duplicate(self.state.clone(), node, addr));
     }
 
     /// Returns the node id and the address of each refused agent that was recently seen.
@@ -487,6 +488,7 @@ impl Net {
     /// process needs the port. quinn also keeps the previous socket, so the endpoint is rebound
     /// twice.
     fn release_port(&self) {
+        let _runtime = self.state.runtime.enter();
         for _ in 0..2 {
             let rebound = bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).and_then(|s| self.state.endpoint.rebind(s));
             if let Err(error) = rebound {

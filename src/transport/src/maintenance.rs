@@ -49,7 +49,7 @@ fn check_links(state: &NetState, previous: &BTreeMap<u64, Traffic>) -> BTreeMap<
         let is_unresponsive = traffic.sent > before.sent && traffic.received == before.received;
         current.insert(link.id, traffic);
         if is_unresponsive && !link.probing.swap(true, Ordering::Relaxed) {
-            state.tasks.spawn(probe_port(link));
+            state.spawn(probe_port(link));
         }
     }
     current

@@ -33,7 +33,7 @@ async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
                 message_event(link, bytes.to_vec())
             }
             Ok(recv) = link.conn.accept_uni() => {
-                state.tasks.spawn(read_message(state.clone(), LinkUse::new(link.clone()), recv));
+                state.spawn(read_message(state.clone(), LinkUse::new(link.clone()), recv));
                 continue;
             }
             Ok(streams) = link.conn.accept_bi() => {

@@ -51,7 +51,7 @@ async fn send_message(state: &Arc<NetState>, link: LinkUse, item: OutgoingMessag
     };
     match timeout(state.timing.message, open).await {
         Ok(Some((stream, permit))) => {
-            state.tasks.spawn(write(state.clone(), link, stream, item.bytes, permit));
+            state.spawn(write(state.clone(), link, stream, item.bytes, permit));
         }
         Ok(None) => state.requeue(link.node, item),
         Err(_) => tracing::warn!(node = %link.node, "dropped a message: timed out waiting for the peer to read"),

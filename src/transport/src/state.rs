@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -59,6 +60,8 @@ pub struct NetState {
     pub join_limiter: Arc<ConnectionLimiter>,
     /// The tasks that a graceful close waits for.
     pub tasks: TaskTracker,
+    /// The runtime of all transport tasks. quinn runs a connection on the runtime that opened it.
+    pub runtime: Handle,
     credentials: RwLock<Credentials>,
     peer_table: Mutex<PeerTable>,
     duplicates: Mutex<DuplicateTable>,
@@ -137,7 +140,7 @@ pub struct NetStateParams {
 }
 
 impl NetState {
-    /// Creates the state with no links.
+    /// Creates the state with no links, for the current runtime.
     pub fn new(params: NetStateParams) -> Self {
         Self {
             local_id: params.credentials.identity.node(),
@@ -152,12 +155,18 @@ impl NetState {
             handshake_limiter: ConnectionLimiter::new(MAX_HANDSHAKES),
             join_limiter: ConnectionLimiter::new(MAX_JOINS),
             tasks: TaskTracker::new(),
+            runtime: Handle::current(),
             credentials: RwLock::new(params.credentials),
             peer_table: Mutex::new(PeerTable::default()),
             duplicates: Mutex::default(),
             refusal: OnceLock::new(),
             link_events: params.link_events,
         }
+    }
+
+    /// Starts a task that a graceful close waits for.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn_on(task, &self.runtime);
     }
 
     /// Returns the current credentials.
@@ -248,7 +257,7 @@ impl NetState {
         }
         if !peer.sending {
             peer.sending = true;
-            self.tasks.spawn(super::send::run(self.clone(), node));
+            self.spawn(super::send::run(self.clone(), node));
         }
     }
 
@@ -335,7 +344,7 @@ impl NetState {
         let changed = peer.changed.subscribe();
         if !peer.dialing {
             peer.dialing = true;
-            self.tasks.spawn(dial::run(self.clone(), node, addr));
+            self.spawn(dial::run(self.clone(), node, addr));
         }
         Some(changed)
     }
@@ -422,7 +431,7 @@ impl NetState {
         if !was_up {
             self.emit(NetEvent::LinkUp { node });
         }
-        self.tasks.spawn(recv::run(self.clone(), link));
+        self.spawn(recv::run(self.clone(), link));
     }
 
     /// Removes a closed link. Emits an event if the link was the peer's last link and was not
