@@ -5,7 +5,7 @@
 //! A query can take far longer than any other turn, so queries get at most half of the time while
 //! records or engine events wait.
 //!
-//! The loop has its own thread. It must spawn no task there, because that task would delay it.
+//! The loop shares its runtime only with the transport, and must spawn no task there.
 
 use crate::address::{AdvertisedAddress, Host};
 use crate::duplicate::{self, RefusedAgent};
@@ -48,6 +48,9 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After this many urgent events in a row, the other queues get a turn.
 const MAX_URGENT_STREAK: usize = 64;
+/// After working for this long, the loop yields. The transport's tasks that it has woken wait for
+/// the same thread, and the runtime may have no other thread that polls the sockets.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// The drivers that the loop controls.
 pub struct Drivers {
@@ -113,6 +116,8 @@ pub struct EventLoop {
     leaving: bool,
     /// True during the first start, until the first write is durable.
     bootstrapping: bool,
+    /// The time spent on events and queries since the loop last yielded.
+    busy_for: Duration,
     /// Until this time, commands wait if records or engine events are queued.
     commands_deferred_until: Instant,
 }
@@ -139,6 +144,7 @@ impl EventLoop {
             removed: false,
             leaving: false,
             bootstrapping: first_start,
+            busy_for: Duration::ZERO,
             commands_deferred_until: Instant::now(),
         }
     }
@@ -158,6 +164,10 @@ impl EventLoop {
         let mut condition_check = aligned_interval(CONDITION_CHECK_INTERVAL);
         let mut urgent_streak = 0;
         while self.exit_reason.is_none() {
+            if self.busy_for >= TIME_SLICE {
+                self.busy_for = Duration::ZERO;
+                tokio::task::yield_now().await;
+            }
             if let Some(refusal) = self.drivers.net.refusal() {
                 let (me, condition) = (self.identity.node(), &self.observers.condition);
                 let refused = RefusedAgent::new(&self.core, me, refusal, is_admitted, condition);
@@ -248,7 +258,7 @@ impl EventLoop {
     }
 
     fn handle_event(&mut self, event: Event) {
-        let now = self.clock.now();
+        let (started_at, now) = (Instant::now(), self.clock.now());
         self.core.handle(event, now);
         if let Some(trace) = &mut self.observers.trace {
             trace.record_state(&self.core, now);
@@ -263,6 +273,7 @@ impl EventLoop {
         self.observers.metrics.record_events(&cluster_events);
         self.observers.events.add(cluster_events);
         self.execute_effects();
+        self.busy_for += started_at.elapsed();
     }
 
     /// Follows a change of the machine's address, updates the agent's warnings and logs new ones.
@@ -353,7 +364,9 @@ impl EventLoop {
             Command::Query(query) => {
                 let started_at = Instant::now();
                 query(&self.core);
-                self.commands_deferred_until = Instant::now() + started_at.elapsed();
+                let duration = started_at.elapsed();
+                self.busy_for += duration;
+                self.commands_deferred_until = Instant::now() + duration;
             }
             Command::Request(request, span, reply) => {
                 self.next_request += 1;

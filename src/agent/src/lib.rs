@@ -3,7 +3,7 @@
 //! The loop owns the core, and all other tasks reach it through channels. The core therefore needs
 //! no lock and never awaits while it handles an event.
 //!
-//! The loop and the transport each have a `dedicated_runtime`. Everything else runs on the runtime
+//! The loop and the transport run on the `cluster_runtime`. Everything else runs on the runtime
 //! that starts the agent, so its load cannot delay gossip or the lease.
 //!
 //! - `run` is the lifecycle of the process, and `options` holds its configuration.
@@ -21,8 +21,8 @@ mod address;
 mod api_tls;
 mod bootstrap;
 mod cluster_network;
+mod cluster_runtime;
 mod data_plane;
-mod dedicated_runtime;
 mod duplicate;
 mod event_loop;
 mod inbox;
@@ -37,7 +37,7 @@ pub use options::{AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshCh
 pub use preflight::{DataDirBaseline, ping_engine};
 pub use run::run;
 
-use crate::dedicated_runtime::DedicatedRuntime;
+use crate::cluster_runtime::ClusterRuntime;
 use crate::event_loop::{Drivers, EventLoop, Inputs, Observers, StreamHandlers};
 use crate::inbox::Inbox;
 use crate::trace::TraceWriter;
@@ -107,7 +107,7 @@ pub struct Agent {
     net: Net,
     stop: CancellationToken,
     task: JoinHandle<ExitReason>,
-    _runtimes: [DedicatedRuntime; 2],
+    _runtime: ClusterRuntime,
 }
 
 /// A startup failure that comes with advice for the operator.
@@ -233,9 +233,8 @@ impl Agent {
         let (commands, command_queue) = mpsc::channel(MAX_COMMANDS);
         let handle = AgentHandle::new(commands);
         let removed_nodes = core.query().removal_records();
-        let loop_runtime = DedicatedRuntime::start("peer-event-loop")?;
-        let net_runtime = DedicatedRuntime::start("peer-transport")?;
-        let (net, net_events) = start_net(&config, &identity, &removed_nodes, &handle, net_runtime.handle()).await?;
+        let runtime = ClusterRuntime::start()?;
+        let (net, net_events) = start_net(&config, &identity, &removed_nodes, &handle, runtime.handle()).await?;
         stop_unless_started.disarm();
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
@@ -302,7 +301,7 @@ impl Agent {
                 commands: command_queue,
             };
             let event_loop = EventLoop::new(core, identity.clone(), clock, drivers, observers, first_start);
-            let task = loop_runtime.handle().spawn(event_loop.run(inputs, stop.clone()));
+            let task = runtime.handle().spawn(event_loop.run(inputs, stop.clone()));
             anyhow::Ok((dashboard_url, task))
         };
         let (dashboard_url, task) = match start_drivers.await {
@@ -325,7 +324,7 @@ impl Agent {
             net,
             stop,
             task,
-            _runtimes: [loop_runtime, net_runtime],
+            _runtime: runtime,
         })
     }
 
