@@ -2,6 +2,10 @@
 //!
 //! Load must not delay failure detection or the lease. Due timers, finished disk writes, gossip and
 //! lease messages therefore come first. All other queues take turns, so none of them starves.
+//! A query can take far longer than any other turn, so queries get at most half of the time while
+//! records or engine events wait.
+//!
+//! The loop shares its runtime only with the transport, and must spawn no task there.
 
 use crate::address::{AdvertisedAddress, Host};
 use crate::duplicate::{self, RefusedAgent};
@@ -34,6 +38,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -67,6 +72,8 @@ pub struct Drivers {
 /// The handlers of the streams that other agents open, except for the mesh's tunnels.
 #[derive(Clone)]
 pub struct StreamHandlers {
+    /// The runtime of all handlers, including the mesh's.
+    pub runtime: Handle,
     pub logs: LogService,
     pub node_stats: NodeStats,
     pub probes: ProbeService,
@@ -111,6 +118,8 @@ pub struct EventLoop {
     bootstrapping: bool,
     /// The time spent on events and queries since the loop last yielded.
     busy_for: Duration,
+    /// Until this time, commands wait if records or engine events are queued.
+    commands_deferred_until: Instant,
 }
 
 impl EventLoop {
@@ -136,6 +145,7 @@ impl EventLoop {
             leaving: false,
             bootstrapping: first_start,
             busy_for: Duration::ZERO,
+            commands_deferred_until: Instant::now(),
         }
     }
 
@@ -170,6 +180,8 @@ impl EventLoop {
                 continue;
             }
             urgent_streak = 0;
+            let has_backlog = inputs.net.has_backlog() || !inputs.engine.is_empty();
+            let accepts_command = !has_backlog || Instant::now() >= self.commands_deferred_until;
             tokio::select! {
                 () = stop.cancelled() => break,
                 () = tokio::time::sleep(self.time_to_deadline()) => self.handle_event(Event::Wake),
@@ -182,7 +194,7 @@ impl EventLoop {
                 Some(event) = inputs.mesh.recv() => self.handle_event(Event::Mesh(event)),
                 Some(event) = inputs.network.recv() => self.handle_event(Event::Network(event)),
                 Some(report) = inputs.attachments.recv() => self.handle_event(Event::Attachments(report)),
-                Some(command) = inputs.commands.recv() => self.on_command(command),
+                Some(command) = inputs.commands.recv(), if accepts_command => self.on_command(command),
                 _ = condition_check.tick() => self.check_condition(),
                 _ = renewal.tick() => {
                     self.renew_certificate();
@@ -329,9 +341,9 @@ impl EventLoop {
 
     /// Passes an incoming stream to the handler that its first byte selects.
     fn dispatch_stream(&self, from: NodeId, send: peer_transport::SendStream, mut recv: peer_transport::RecvStream) {
-        let (mesh, StreamHandlers { logs, node_stats, probes, volumes }) =
+        let (mesh, StreamHandlers { runtime, logs, node_stats, probes, volumes }) =
             (self.drivers.mesh.clone(), self.drivers.streams.clone());
-        tokio::spawn(async move {
+        runtime.spawn(async move {
             match tokio::time::timeout(peer_mesh::TUNNEL_TIMEOUT, recv.read_u8()).await {
                 Ok(Ok(logs::STREAM_KIND)) => logs.serve(send, recv).await,
                 Ok(Ok(node_stats::STREAM_KIND)) => node_stats.serve(send, recv).await,
@@ -352,7 +364,9 @@ impl EventLoop {
             Command::Query(query) => {
                 let started_at = Instant::now();
                 query(&self.core);
-                self.busy_for += started_at.elapsed();
+                let duration = started_at.elapsed();
+                self.busy_for += duration;
+                self.commands_deferred_until = Instant::now() + duration;
             }
             Command::Request(request, span, reply) => {
                 self.next_request += 1;
