@@ -58,7 +58,7 @@ fn message_kind(bytes: &[u8]) -> MessageKind {
         let membership_messages = [
             Message::Gossip(Vec::new()),
             Message::Members { members: Vec::new(), reply_requested: false },
-            Message::Leaving { permanent: false },
+            Message::Leaving,
             Message::MemberHashes { buckets: Vec::new() },
             Message::MemberBuckets {
                 bucket_count: 1,

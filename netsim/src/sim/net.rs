@@ -462,7 +462,7 @@ fn timeline_label(bytes: &[u8]) -> Option<&'static str> {
         Message::Lease(LeaseMessage::Rejected { .. }) => Some("rejected: lease is held"),
         Message::Lease(LeaseMessage::StaleVoterSet { .. }) => Some("rejected: newer voter set"),
         Message::Lease(LeaseMessage::Release { .. }) => Some("release"),
-        Message::Leaving { .. } => Some("leaving"),
+        Message::Leaving => Some("leaving"),
         _ => None,
     }
 }

@@ -394,7 +394,7 @@ impl Core {
             Message::MemberBuckets { bucket_count, buckets, members, reply_requested: reply } => {
                 detector.handle_members_part(from, MembersPart { bucket_count, buckets, members, reply }, now.mono);
             }
-            Message::Leaving { permanent } => detector.handle_leaving(from, permanent, now.mono),
+            Message::Leaving => detector.handle_leaving(from, now.mono),
             Message::CompareHash { hash } => store.handle_compare_hash(from, hash, now.mono),
             Message::HashMatch { hash } => {
                 if store.handle_hash_match(from, hash) {

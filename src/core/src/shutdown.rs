@@ -30,7 +30,7 @@ impl Shutdown {
     pub fn stop(&mut self, members: &mut Members, lease: &mut Lease, now: MonoTime) {
         lease.release(now);
         // A leader that missed the message would replace this node's tasks.
-        members.detector.leave(false, &lease.voter_set().voters, now);
+        members.detector.leave(&lease.voter_set().voters, now);
         self.deadline.get_or_insert(now + STOP_LINGER);
     }
 

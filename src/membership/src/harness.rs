@@ -295,7 +295,7 @@ impl Sim {
                         let part = super::MembersPart { bucket_count, buckets, members, reply };
                         node.membership.handle_members_part(id(from), part, at);
                     }
-                    Message::Leaving { permanent } => node.membership.handle_leaving(id(from), permanent, at),
+                    Message::Leaving => node.membership.handle_leaving(id(from), at),
                     _ => unreachable!(),
                 }
             }

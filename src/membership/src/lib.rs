@@ -469,23 +469,21 @@ impl Membership {
         (accepted, all_accepted)
     }
 
-    /// Handles a member's graceful leave. The member is down immediately if the leave is permanent.
-    /// Otherwise the member is away for the restart grace period.
-    pub fn handle_leaving(&mut self, from: NodeId, permanent: bool, now: MonoTime) {
+    /// Handles a member's graceful leave. The member is away for the restart grace period.
+    pub fn handle_leaving(&mut self, from: NodeId, now: MonoTime) {
         if !self.begin_input(now) || !self.is_valid_peer(from) {
             return;
         }
         self.suspicions.forget_member(from);
         let change = match self.table.liveness(from) {
-            Some(_) if permanent => self.table.set_down(from, now),
             Some(Liveness::Alive | Liveness::Suspect) => self.table.set_away(from, now + RESTART_GRACE, now),
             _ => return,
         };
         self.report_change(change, None);
-        // Do not gossip a temporary leave. A node that missed the leave message would mark the
+        // Do not gossip the leave. A node that missed the leave message would mark the
         // member as down sooner than its failure detector would.
         let down_update = self.swim.find(from).map(|member| FocaMember::down(member.id().clone()));
-        let effects = self.swim.apply(down_update.into_iter().collect(), permanent);
+        let effects = self.swim.apply(down_update.into_iter().collect(), false);
         self.apply_effects(effects, SyncScope::Members(vec![from]), None);
     }
 
@@ -511,15 +509,14 @@ impl Membership {
     ///
     /// The members in `first` come first, because the agent of a large cluster may exit before it
     /// has connected to all members.
-    pub fn leave(&mut self, permanent: bool, first: &BTreeSet<NodeId>, now: MonoTime) {
+    pub fn leave(&mut self, first: &BTreeSet<NodeId>, now: MonoTime) {
         if !self.begin_input(now) {
             return;
         }
         let mut live: Vec<Identity> = self.swim.active().map(|member| member.id().clone()).collect();
         live.sort_by_key(|member| !first.contains(&member.node));
         for Identity { node, addr, .. } in live {
-            let message = Message::Leaving { permanent };
-            self.outputs.push_back(Output::Send { to: node, addr, message, datagram: false });
+            self.outputs.push_back(Output::Send { to: node, addr, message: Message::Leaving, datagram: false });
         }
         self.has_left = true;
         self.timers.clear();

@@ -400,7 +400,7 @@ fn cluster_reconnects_from_persisted_tables_after_full_restart() {
 #[test]
 fn leaving_node_is_away_immediately_and_down_after_grace() {
     let mut sim = Sim::joined(5, 1);
-    sim.with_node(2, |membership, now| membership.leave(false, &BTreeSet::new(), now));
+    sim.with_node(2, |membership, now| membership.leave(&BTreeSet::new(), now));
     sim.crash(2);
     sim.run(10 * MS);
     assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
@@ -409,23 +409,18 @@ fn leaving_node_is_away_immediately_and_down_after_grace() {
     assert!(sim.run_until(2 * SEC, Sim::all_alive));
     assert_eq!(down_reports(&sim), 0);
 
-    sim.with_node(2, |membership, now| membership.leave(false, &BTreeSet::new(), now));
+    sim.with_node(2, |membership, now| membership.leave(&BTreeSet::new(), now));
     sim.crash(2);
     sim.run(RESTART_GRACE - SEC);
     assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
     sim.run(2 * SEC);
     assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Down)));
-
-    sim.with_node(3, |membership, now| membership.leave(true, &BTreeSet::new(), now));
-    sim.crash(3);
-    sim.run(10 * MS);
-    assert!([0, 1, 4].iter().all(|observer| sim.liveness(*observer, 3) == Some(Liveness::Down)));
 }
 
 #[test]
 fn last_remaining_node_keeps_grace_period_of_leaving_node() {
     let mut sim = Sim::joined(2, 1);
-    sim.with_node(1, |membership, now| membership.leave(false, &BTreeSet::new(), now));
+    sim.with_node(1, |membership, now| membership.leave(&BTreeSet::new(), now));
     sim.crash(1);
     sim.run(RESTART_GRACE - SEC);
     assert_eq!(sim.liveness(0, 1), Some(Liveness::Away));
@@ -525,7 +520,7 @@ fn sudden_latency_of_seconds_marks_no_node_down() {
 fn leave_message_goes_to_voters_first() {
     let mut sim = Sim::joined(10, 1);
     let membership = &mut sim.nodes[0].membership;
-    membership.leave(false, &BTreeSet::from([id(7)]), sim.now);
+    membership.leave(&BTreeSet::from([id(7)]), sim.now);
     assert!(matches!(membership.poll_output(), Some(Output::Send { to, .. }) if to == id(7)));
 }
 

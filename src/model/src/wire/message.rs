@@ -49,12 +49,8 @@ pub enum Message {
         /// True if the receiver should respond.
         reply_requested: bool,
     },
-    /// The sender is shutting down gracefully.
-    Leaving {
-        /// True if the sender leaves the cluster. False if it expects to be back within the restart
-        /// grace period.
-        permanent: bool,
-    },
+    /// The sender is shutting down gracefully, and expects to return within the restart grace period.
+    Leaving,
 
     /// New records, sent as soon as they are written.
     Push {
@@ -370,7 +366,7 @@ mod tests {
         let author = NodeId::from_u128(1);
         for (message, expected) in [
             (Message::Gossip(Vec::new()), "membership"),
-            (Message::Leaving { permanent: true }, "membership"),
+            (Message::Leaving, "membership"),
             (Message::MemberHashes { buckets: Vec::new() }, "membership"),
             (Message::Push { records: Vec::new() }, "records"),
             (Message::CompareHash { hash: 1 }, "records"),
