@@ -154,8 +154,8 @@ impl fmt::Display for MessageDisplay<'_> {
             LeaseMessage::Renewed { round, seq } => write!(f, "renewed round {round} #{seq}"),
             LeaseMessage::Release { ballot } => write!(f, "release {}", format_term(*ballot)),
             LeaseMessage::RecoveryRequest { .. } => write!(f, "recovery request"),
-            LeaseMessage::RecoveryResponse { promised, voter_set, recovered, .. } => {
-                let suffix = if *recovered { "" } else { ", still recovering" };
+            LeaseMessage::RecoveryResponse { promised, voter_set, state, .. } => {
+                let suffix = format!(", {state:?}");
                 write!(f, "promised {} under {}{suffix}", format_term(*promised), format_voter_set(voter_set))
             }
         }

@@ -424,7 +424,7 @@ impl Core {
             Message::PushAck { versions } => store.handle_push_ack(from, &versions),
             Message::TombstonesCollected { positions } => store.handle_tombstones_collected(&positions),
             Message::RoutesAppliedRequest { author, seq } => {
-                self.deregistrations.handle_request(from, LogId::from_seq(author, seq), store);
+                self.deregistrations.handle_request(from, LogId::from_seq(author, seq), store, now.mono);
             }
             Message::RoutesApplied { author, seq } => {
                 self.deregistrations.handle_confirmation(from, LogId::from_seq(author, seq))

@@ -154,7 +154,7 @@ fn fingerprint_recovery(recovery: &Recovery, clock: StepClock, hasher: &mut impl
         .hash(hasher);
     // The backoff stops growing at this limit.
     (*attempts).min(MAX_BACKOFF_EXPONENT).hash(hasher);
-    for (node, RecoveryResponse { promised, recovered }) in responses {
-        (node, promised, recovered).hash(hasher);
+    for (node, RecoveryResponse { promised, state }) in responses {
+        (node, promised, state).hash(hasher);
     }
 }

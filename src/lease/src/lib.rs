@@ -433,8 +433,8 @@ impl Lease {
             }
             LeaseMessage::StaleVoterSet { voter_set } => self.learn_voter_set(voter_set, now),
             LeaseMessage::RecoveryRequest { nonce } => self.on_recovery_request(from, nonce),
-            LeaseMessage::RecoveryResponse { nonce, promised, voter_set, recovered } => {
-                self.on_recovery_response(from, nonce, promised, voter_set, recovered, now);
+            LeaseMessage::RecoveryResponse { nonce, promised, voter_set, state } => {
+                self.on_recovery_response(from, nonce, promised, voter_set, state, now);
             }
         }
     }

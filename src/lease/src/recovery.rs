@@ -14,7 +14,8 @@
 //!   duration that the disk was restored. The node then trusts its disk. Without this fallback, a
 //!   cluster-wide power failure plus the permanent loss of one voter would prevent all further
 //!   elections. Evidence of a restored disk disables the fallback, and restarts a recovery that
-//!   relied on it.
+//!   relied on it. A node whose own disk is known to be restored does not count towards the
+//!   majority, because it may have lost the evidence.
 //!
 //! Afterwards the voter promises nothing below the highest reported ballot. If that ballot is above
 //! its own promise, or its disk is known to be restored, it also makes no promise until every grant
@@ -29,7 +30,7 @@ use peer_model::ids::NodeId;
 use peer_model::record::Term;
 use peer_model::time::MonoTime;
 use peer_model::voter_set::VoterSet;
-use peer_model::wire::message::LeaseMessage;
+use peer_model::wire::message::{LeaseMessage, RecoveryState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of times that the interval between recovery queries doubles.
@@ -59,8 +60,8 @@ pub(super) struct Recovery {
 pub(super) struct RecoveryResponse {
     /// The highest ballot that the node has promised, is using, or has in its voter set's id.
     pub promised: Term,
-    /// True if the node is not recovering itself.
-    pub recovered: bool,
+    /// The progress of the node's own recovery.
+    pub state: RecoveryState,
 }
 
 impl Recovery {
@@ -157,7 +158,8 @@ impl Lease {
         recovery.next_query_at = now + resend_interval * (1 << recovery.attempts.min(MAX_BACKOFF_EXPONENT));
         recovery.attempts += 1;
         let nonce = recovery.nonce;
-        let needs_query = |n: &NodeId| !recovery.responses.get(n).is_some_and(|response| response.recovered);
+        let needs_query =
+            |n: &NodeId| recovery.responses.get(n).is_none_or(|response| response.state != RecoveryState::Recovered);
         for to in peers.into_iter().filter(needs_query) {
             self.outputs.push_back(Output::Send { to, message: LeaseMessage::RecoveryRequest { nonce } });
         }
@@ -168,8 +170,12 @@ impl Lease {
     pub(super) fn on_recovery_request(&mut self, from: NodeId, nonce: u64) {
         let promised = self.durable.min_ballot().max(self.role.ballot().unwrap_or(Term::ZERO));
         let voter_set = self.durable.voter_set.clone();
-        let recovered = self.recovery.is_none();
-        self.send(from, LeaseMessage::RecoveryResponse { nonce, promised, voter_set, recovered });
+        let state = match (&self.recovery, self.durable.restored) {
+            (None, _) => RecoveryState::Recovered,
+            (Some(_), false) => RecoveryState::Recovering,
+            (Some(_), true) => RecoveryState::Restored,
+        };
+        self.send(from, LeaseMessage::RecoveryResponse { nonce, promised, voter_set, state });
     }
 
     pub(super) fn on_recovery_response(
@@ -178,11 +184,11 @@ impl Lease {
         nonce: u64,
         promised: Term,
         voter_set: VoterSet,
-        recovered: bool,
+        state: RecoveryState,
         now: MonoTime,
     ) {
         let Some(recovery) = self.recovery.as_mut().filter(|recovery| recovery.nonce == nonce) else { return };
-        recovery.responses.insert(from, RecoveryResponse { promised: promised.max(voter_set.id.term), recovered });
+        recovery.responses.insert(from, RecoveryResponse { promised: promised.max(voter_set.id.term), state });
         self.observe_round(promised.round);
         if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
             self.adopt(voter_set);
@@ -206,13 +212,14 @@ impl Lease {
         let peers = if peers_are_known { self.recovery_peers() } else { BTreeSet::new() };
         let Some(recovery) = &mut self.recovery else { return };
         let voters = &self.durable.voter_set.voters;
-        if recovery.trust_disk_at.is_none()
-            && self.durable.voter_set.is_majority(recovery.responses.keys().chain([&self.me]))
-        {
-            recovery.trust_disk_at = Some(now + self.timing.grant_duration);
-        }
-        let recovered_count =
-            voters.iter().filter(|n| recovery.responses.get(n).is_some_and(|response| response.recovered)).count();
+        let witnesses = recovery.responses.iter().filter(|(_, response)| response.state != RecoveryState::Restored);
+        let has_majority = self.durable.voter_set.is_majority(witnesses.map(|(node, _)| node).chain([&self.me]));
+        recovery.trust_disk_at =
+            has_majority.then(|| recovery.trust_disk_at.unwrap_or(now + self.timing.grant_duration));
+        let recovered_count = voters
+            .iter()
+            .filter(|n| recovery.responses.get(n).is_some_and(|response| response.state == RecoveryState::Recovered))
+            .count();
         let all_responded = peers.iter().all(|n| recovery.responses.contains_key(n));
         let confirmed_by_peers = (peers_are_known && all_responded)
             || (voters.len() > 2 && recovered_count >= required_responses(voters.len()));

@@ -190,6 +190,21 @@ fn restored_disks_never_cause_two_leaders() {
     }
 }
 
+#[test]
+fn restored_voter_does_not_help_another_voter_trust_its_disk() {
+    let mut world = World::all_up(1, 5, 5);
+    assert!(world.run_until(10 * SECOND, |w| w.leader().is_some()));
+    [0, 2, 3, 4].into_iter().for_each(|node| world.crash(node));
+    world.start(4);
+    world.call(4, Lease::on_disk_restored);
+    world.start(3);
+    let is_recovering = |world: &World| world.nodes[3].lease.as_ref().is_some_and(Lease::is_recovering);
+    assert!(!world.run_until(20 * SECOND, |w| !is_recovering(w)));
+    world.start(2);
+    assert!(world.run_until(20 * SECOND, |w| !is_recovering(w) && w.leader().is_some()));
+    world.assert_no_violation();
+}
+
 /// Takes several minutes. Run it after changing the protocol.
 #[test]
 #[ignore = "soak test that takes minutes; run it after changing the protocol"]

@@ -592,7 +592,11 @@ impl Membership {
             // Other members may have marked this node as down. Start a push-pull to find out.
             self.schedule.push_pull_now(now);
         }
-        self.load.record_late_timer(delay);
+        let slowdown = self.load.slowdown();
+        self.load.advance(self.now, delay);
+        if self.load.slowdown() != slowdown {
+            self.schedule_probe();
+        }
         true
     }
 

@@ -11,6 +11,7 @@
 
 use super::{Config, Membership};
 use peer_model::ids::NodeId;
+use peer_model::time::MonoTime;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -18,24 +19,37 @@ use std::time::Duration;
 const MAX_SLOWDOWN: u32 = 64;
 /// The number of samples that count. A probe produces two: its timer and its answer.
 const WINDOW: usize = 16;
+/// The upper limit of the factor for the interval between probes, which yield the samples.
+const MAX_PROBE_SLOWDOWN: u32 = 16;
+/// A sample also expires at this age, because a node may send few probes or none.
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(15);
 /// The timeout of a probe should be this multiple of the observed round-trip time.
 const RTT_MARGIN: u32 = 2;
 /// A round trip waits for a CPU about this often: twice on each node.
 const WAKEUPS_PER_ROUND_TRIP: u32 = 4;
 
+#[derive(Debug)]
+struct Sample {
+    at: MonoTime,
+    /// The member that answered, or `None` for a timer.
+    member: Option<NodeId>,
+    slowdown: u32,
+}
+
 /// Collects samples and derives the slowdown from them.
 #[derive(Debug)]
 pub(super) struct LoadMonitor {
     probe_rtt: Duration,
-    /// The member that answered (`None` for a timer) and the required slowdown, oldest first.
-    samples: VecDeque<(Option<NodeId>, u32)>,
+    now: MonoTime,
+    /// The recent samples, oldest first.
+    samples: VecDeque<Sample>,
     slowdown: u32,
 }
 
 impl LoadMonitor {
     /// Creates a monitor for a detector whose probes normally time out after `probe_rtt`.
     pub fn new(probe_rtt: Duration) -> Self {
-        Self { probe_rtt, samples: VecDeque::new(), slowdown: 1 }
+        Self { probe_rtt, now: MonoTime(0), samples: VecDeque::new(), slowdown: 1 }
     }
 
     /// Returns the factor by which all timeouts are currently extended.
@@ -45,18 +59,23 @@ impl LoadMonitor {
 
     /// Returns the factor by which the timeouts for `member` must be extended.
     pub fn slowdown_of(&self, member: NodeId) -> u32 {
-        let own = self.samples.iter().filter(|(source, _)| *source == Some(member));
-        own.map(|(_, slowdown)| *slowdown).fold(self.slowdown, u32::max)
+        let own = self.samples.iter().filter(|sample| sample.member == Some(member));
+        own.map(|sample| sample.slowdown).fold(self.slowdown, u32::max)
     }
 
     /// Returns the factor by which the interval between probes is extended. It follows the latest
     /// samples, so that the first timely probe after the load restores the normal rate.
     pub fn probe_slowdown(&self) -> u32 {
-        self.samples.iter().rev().take(2).map(|(_, slowdown)| *slowdown).max().unwrap_or(1).min(self.slowdown)
+        let latest = self.samples.iter().rev().take(2).map(|sample| sample.slowdown).max();
+        latest.unwrap_or(1).min(self.slowdown).min(MAX_PROBE_SLOWDOWN)
     }
 
-    /// Records that a timer fired `delay` after its deadline. Ignores a short delay.
-    pub fn record_late_timer(&mut self, delay: Duration) {
+    /// Advances the time, and records that a timer is overdue by `delay`. Ignores a short delay.
+    pub fn advance(&mut self, now: MonoTime, delay: Duration) {
+        self.now = now;
+        while self.samples.pop_front_if(|sample| now.since(sample.at) >= MAX_SAMPLE_AGE).is_some() {
+            self.update_slowdown();
+        }
         let slowdown = self.required_slowdown(delay * WAKEUPS_PER_ROUND_TRIP);
         if slowdown > 1 {
             self.push(None, slowdown);
@@ -80,16 +99,21 @@ impl LoadMonitor {
         (timeout.as_micros() / self.probe_rtt.as_micros().max(1)).clamp(1, MAX_SLOWDOWN.into()) as u32
     }
 
-    fn push(&mut self, source: Option<NodeId>, slowdown: u32) {
+    fn push(&mut self, member: Option<NodeId>, slowdown: u32) {
         if self.samples.len() == WINDOW {
             self.samples.pop_front();
         }
-        self.samples.push_back((source, slowdown));
-        let samples = || self.samples.iter().copied().enumerate();
-        let Some((highest, (member, _))) = samples().max_by_key(|(_, (_, slowdown))| *slowdown) else { return };
+        self.samples.push_back(Sample { at: self.now, member, slowdown });
+        self.update_slowdown();
+    }
+
+    fn update_slowdown(&mut self) {
+        let samples = || self.samples.iter().enumerate();
+        let highest = samples().max_by_key(|(_, sample)| sample.slowdown);
+        let (index, member) = highest.map_or((0, None), |(index, sample)| (index, sample.member));
         // A member counts once, however often it has answered.
-        let others = samples().filter(|(n, (source, _))| *n != highest && (member.is_none() || *source != member));
-        self.slowdown = others.map(|(_, (_, slowdown))| slowdown).max().unwrap_or(1);
+        let others = samples().filter(|(n, sample)| *n != index && (member.is_none() || sample.member != member));
+        self.slowdown = others.map(|(_, sample)| sample.slowdown).max().unwrap_or(1);
     }
 }
 
@@ -124,11 +148,19 @@ mod tests {
     #[test]
     fn repeated_late_timers_slow_detection_until_they_stop() {
         let mut load = LoadMonitor::new(200 * MS);
-        load.record_late_timer(5_000 * MS);
+        load.advance(MonoTime(0), 5_000 * MS);
         assert_eq!(load.slowdown(), 1, "a single pause is not load");
-        load.record_late_timer(5_000 * MS);
+        load.advance(MonoTime(0), 5_000 * MS);
         assert_eq!(load.slowdown(), MAX_SLOWDOWN);
         (0..WINDOW).for_each(|_| load.record_probe());
+        assert_eq!(load.slowdown(), 1);
+    }
+
+    #[test]
+    fn samples_expire_without_probes() {
+        let mut load = LoadMonitor::new(200 * MS);
+        load.advance(MonoTime(0), 5_000 * MS);
+        load.advance(MonoTime(0) + MAX_SAMPLE_AGE, 5_000 * MS);
         assert_eq!(load.slowdown(), 1);
     }
 }

@@ -134,8 +134,8 @@ impl Membership {
         }
         self.handle_extended_timeouts();
         self.refresh_neighbors();
-        self.schedule_probe();
         self.load.record_probe();
+        self.schedule_probe();
         let Some(node) = self.neighbors.queue.pop_front() else { return };
         self.neighbors.queue.push_back(node);
         self.send_probe(node);
@@ -176,7 +176,9 @@ impl Membership {
             self.send_packet(from, [&[ACK], timestamp].concat());
             self.notify_if_marked_down(from);
         } else if let Ok(sent_at) = timestamp.try_into().map(u16::from_be_bytes) {
-            let rtt = TIMESTAMP_UNIT * self.timestamp().wrapping_sub(sent_at).into();
+            // The difference is negative if a stall has set the detector time back.
+            let rtt =
+                TIMESTAMP_UNIT * self.timestamp().wrapping_sub(sent_at).cast_signed().max(0).unsigned_abs().into();
             let slowdown = self.load.record_answer(from, rtt);
             // The timestamp is rounded, so the probe may have been sent up to one unit later.
             self.suspicions.record_answer(self.timers.detector_time(self.now) - rtt + TIMESTAMP_UNIT, slowdown);
@@ -296,6 +298,16 @@ mod tests {
         assert!(sim.all_alive());
         let is_responsive = |sim: &Sim| sim.nodes.iter().all(|n| n.membership.member_health().all(|m| !m.unresponsive));
         assert!(sim.run_until(10 * SEC, is_responsive));
+    }
+
+    #[test]
+    fn answer_that_predates_its_probe_is_not_slow() {
+        let mut sim = Sim::joined(3, 1);
+        let (now, membership) = (sim.now, &mut sim.nodes[0].membership);
+        membership.record_message(id(1), now);
+        let [high, low] = membership.timestamp().wrapping_add(15).to_be_bytes();
+        (1..3).for_each(|n| membership.handle_gossip(id(n), &[ACK, high, low], now));
+        assert_eq!(membership.local_health_multiplier(), 1);
     }
 
     #[test]

@@ -10,8 +10,8 @@
 //!   suspicion. In between, the timeout falls with the logarithm of the number of confirmations.
 //!   The timeout restarts if the suspect has sent a message since the suspicion began.
 //! - **Reference round trip.** A suspicion expires only after another member has answered a probe
-//!   that was sent during the suspicion. A slow answer extends the timeout. The suspect's answer
-//!   could otherwise still be waiting in a queue of this node or of the network.
+//!   that was sent during the suspicion. If all answers are slow, the timeout grows. The suspect's
+//!   answer could otherwise still be waiting in a queue of this node or of the network.
 //! - **Isolation.** A node that receives no messages at all may be partitioned itself, so it defers
 //!   expired suspicions. When messages arrive again, the node resends each suspicion and allows
 //!   time for a refutation. If the suspicions of all members expire, or the isolation lasts too
@@ -64,7 +64,7 @@ struct Suspicion {
     expires_at: MonoTime,
     confirmers: BTreeSet<NodeId>,
     confirmed: BTreeSet<NodeId>,
-    /// The slowdown that the reference round trip requires, or `None` until it has completed.
+    /// The slowdown that the fastest reference round trip requires, or `None` until the first one.
     reference_slowdown: Option<u32>,
 }
 
@@ -138,7 +138,7 @@ impl SuspicionTable {
     pub fn record_answer(&mut self, sent_at: MonoTime, slowdown: u32) {
         self.health_score = self.health_score.saturating_sub(1);
         for suspicion in self.open.values_mut().filter(|suspicion| suspicion.since <= sent_at) {
-            suspicion.reference_slowdown.get_or_insert(slowdown);
+            suspicion.reference_slowdown = Some(slowdown.min(suspicion.reference_slowdown.unwrap_or(slowdown)));
         }
     }
 

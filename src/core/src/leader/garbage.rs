@@ -26,7 +26,7 @@ use std::time::Duration;
 const REVISION_RETENTION: Duration = Duration::from_secs(60 * 60);
 /// How long the records of a removed node are kept, so that logs and tasks can still show its name.
 const NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
-/// The minimum interval between two sweeps. Lease renewals wake the leader often enough, so a sweep
+/// The delay from a change to the next sweep. Lease renewals wake the leader often enough, so a sweep
 /// needs no deadline of its own.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between two sweeps while no record changes. Records also become garbage with age.
@@ -39,8 +39,8 @@ pub struct GarbageCollector {
     node_retention: Duration,
     /// The services that have changed since the last step.
     changed_services: BTreeSet<ServiceId>,
-    has_changes_since_sweep: bool,
-    last_sweep: Option<MonoTime>,
+    has_changes: bool,
+    sweep_at: MonoTime,
 }
 
 /// The result of one step.
@@ -59,14 +59,14 @@ impl GarbageCollector {
         Self {
             node_retention: NODE_RETENTION.min(tombstone_retention),
             changed_services: BTreeSet::new(),
-            has_changes_since_sweep: false,
-            last_sweep: None,
+            has_changes: false,
+            sweep_at: MonoTime(0),
         }
     }
 
     /// Notes that a record has changed.
     pub fn record_changed(&mut self, key: &Key) {
-        self.has_changes_since_sweep = true;
+        self.has_changes = true;
         if let Key::Service(service) | Key::Revision(service, _) = key {
             self.changed_services.insert(*service);
         }
@@ -78,9 +78,11 @@ impl GarbageCollector {
     pub fn step(&mut self, term: Term, cluster: &mut ClusterState, now: Now) -> bool {
         let (mut garbage, store) = (Garbage::default(), &cluster.store);
         let mut services = std::mem::take(&mut self.changed_services);
-        let interval = if self.has_changes_since_sweep { SWEEP_INTERVAL } else { IDLE_SWEEP_INTERVAL };
-        if self.last_sweep.is_none_or(|at| now.mono.since(at) >= interval) {
-            (self.has_changes_since_sweep, self.last_sweep) = (false, Some(now.mono));
+        if std::mem::take(&mut self.has_changes) {
+            self.sweep_at = self.sweep_at.min(now.mono + SWEEP_INTERVAL);
+        }
+        if self.sweep_at <= now.mono {
+            self.sweep_at = now.mono + IDLE_SWEEP_INTERVAL;
             services.extend(store.all_revisions().map(|(service, _)| service));
             services.extend(store.rollouts().map(|r| r.service).chain(store.rebalances().map(|r| r.service)));
             let orphaned = store.statuses().filter(|status| store.task(status.task).is_none());

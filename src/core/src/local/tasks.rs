@@ -10,9 +10,9 @@ use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_model::engine::ContainerOwner;
-use peer_model::ids::{ClusterId, NodeId, TaskId};
+use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::record::{Key, Term, Value};
+use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::spec::PublishMode;
 use peer_model::task::TaskStatus;
 use peer_model::time::{MonoTime, Now};
@@ -42,6 +42,8 @@ pub struct LocalTasks {
     inputs: BTreeMap<TaskId, Vec<Key>>,
     /// The inverse of `inputs`.
     dependents: BTreeSet<(Key, TaskId)>,
+    /// The effective revision of each service when its tasks were last marked.
+    effective_revisions: BTreeMap<ServiceId, RevisionId>,
     served_ports: ServedPortsIndex,
 }
 
@@ -57,6 +59,7 @@ impl LocalTasks {
             changed: Vec::new(),
             inputs: BTreeMap::new(),
             dependents: BTreeSet::new(),
+            effective_revisions: BTreeMap::new(),
             served_ports: ServedPortsIndex::default(),
         }
     }
@@ -85,13 +88,16 @@ impl LocalTasks {
                 self.served_ports.task_changed(id, store);
                 self.restore_status(id, store);
             }
-            // The claimed volumes depend on the effective revision, which a rollback changes.
-            Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _) if store.service(id).is_some() => {
-                self.mark_dependents(&Key::Service(id));
-                self.mark_dependents(key);
+            Key::Service(id) | Key::Rollout(id) | Key::Revision(id, _) if let Some(service) = store.service(id) => {
+                // The claimed volumes depend on the effective revision, which a rollback changes.
+                let effective = store.effective_revision(service);
+                if self.effective_revisions.insert(id, effective) != Some(effective) || *key != Key::Rollout(id) {
+                    self.mark_dependents(&Key::Service(id));
+                    self.mark_dependents(key);
+                }
             }
             // The tasks of a removed service keep their ports, so that they are deregistered.
-            Key::Service(_) => {}
+            Key::Service(id) => _ = self.effective_revisions.remove(&id),
             _ => self.mark_dependents(key),
         }
     }

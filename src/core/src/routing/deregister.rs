@@ -20,6 +20,7 @@ use peer_model::wire::message::Message;
 use peer_store::Store;
 use peer_worker::Worker;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,7 +44,8 @@ pub struct Deregistrations {
     send_not_before: MonoTime,
     resend_at: MonoTime,
     /// The requests of other nodes whose record has not arrived.
-    awaiting_record: BTreeSet<(NodeId, Position)>,
+    awaiting_record: BTreeSet<(Position, NodeId)>,
+    fetch_not_before: MonoTime,
     /// The other requests, by the route table version that they wait for.
     awaiting_routes: BTreeSet<(u64, NodeId, Position)>,
 }
@@ -101,7 +103,7 @@ impl Deregistrations {
     /// Stops waiting for a node that is down or removed, and drops its requests.
     pub fn node_gone(&mut self, node: NodeId) {
         self.rounds.iter_mut().for_each(|round| round.awaited.0.retain(|(other, _), _| *other != node));
-        self.awaiting_record.retain(|(requester, _)| *requester != node);
+        self.awaiting_record.retain(|(_, requester)| *requester != node);
         self.awaiting_routes.retain(|(_, requester, _)| *requester != node);
     }
 
@@ -173,10 +175,11 @@ impl Deregistrations {
 
     /// Handles [`Message::RoutesAppliedRequest`]. If the request is repeated and the record is still
     /// missing, its push was lost, so this node fetches it from the requester.
-    pub fn handle_request(&mut self, requester: NodeId, position: Position, store: &mut Store) {
-        if self.pending_confirmations() < MAX_PENDING_CONFIRMATIONS
-            && !self.awaiting_record.insert((requester, position))
-        {
+    pub fn handle_request(&mut self, requester: NodeId, position: Position, store: &mut Store, now: MonoTime) {
+        let is_repeated = self.pending_confirmations() < MAX_PENDING_CONFIRMATIONS
+            && !self.awaiting_record.insert((position, requester));
+        if is_repeated && self.fetch_not_before <= now && !store.is_receiving_delta(now) {
+            self.fetch_not_before = now + RESEND_INTERVAL;
             store.start_anti_entropy(requester);
         }
     }
@@ -184,9 +187,18 @@ impl Deregistrations {
     /// Confirms the requests whose routes the data plane has applied. Returns true if it confirmed
     /// any.
     pub fn confirm_applied(&mut self, routes: &Routes, store: &Store, members: &Members, outbox: &mut Outbox) -> bool {
-        let has_record = |(_, (log, number)): &(NodeId, Position)| store.has_writes(log.author, log.seq(*number));
-        let arrived = self.awaiting_record.extract_if(.., has_record);
-        self.awaiting_routes.extend(arrived.map(|(requester, position)| (routes.version(), requester, position)));
+        let mut next = self.awaiting_record.first().copied();
+        while let Some(request @ ((log, number), requester)) = next {
+            let mut checked_up_to = request;
+            if store.has_writes(log.author, log.seq(number)) {
+                self.awaiting_record.remove(&request);
+                self.awaiting_routes.insert((routes.version(), requester, (log, number)));
+            } else {
+                // The later records of this log are missing too.
+                checked_up_to = ((log, u32::MAX), NodeId::from_u128(u128::MAX));
+            }
+            next = self.awaiting_record.range((Bound::Excluded(checked_up_to), Bound::Unbounded)).next().copied();
+        }
         let mut batch = Batch::default();
         while let Some(&(_, requester, position)) =
             self.awaiting_routes.first().filter(|first| first.0 <= routes.applied())

@@ -331,8 +331,8 @@ pub enum LeaseMessage {
         promised: Term,
         /// The sender's voter set.
         voter_set: VoterSet,
-        /// True if the sender is not recovering itself.
-        recovered: bool,
+        /// The progress of the sender's own recovery.
+        state: RecoveryState,
     },
     /// Compact form of `Propose`, for a voter that already has the voter set. The ballot and the
     /// voter set's term both consist of `round` and the sender's id. A voter with a different voter
@@ -354,6 +354,17 @@ pub enum LeaseMessage {
         /// Number of the accepted proposal.
         seq: u64,
     },
+}
+
+/// The progress of a voter's recovery of its promises after a restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum RecoveryState {
+    /// The voter is not recovering.
+    Recovered,
+    /// The voter is recovering, and has no evidence that its disk was restored from a snapshot.
+    Recovering,
+    /// The voter is recovering, and its disk is known to be restored from a snapshot.
+    Restored,
 }
 
 #[cfg(test)]
