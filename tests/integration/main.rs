@@ -24,6 +24,7 @@ mod docker_replay;
 mod duplicate_node;
 mod engine_conformance;
 mod events;
+mod formats;
 mod logging;
 mod networks;
 mod overload;

@@ -137,6 +137,7 @@ impl Cluster {
             hostname: format!("n{n}"),
             addr: SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 2377)),
             agent_version: "sim".to_owned(),
+            protocol: self.nodes[n].installed_release,
             timing: self.timing,
             network: self.nodes[n].router.support(self.nodes[n].id),
             durable,
@@ -299,6 +300,7 @@ impl Cluster {
     fn handle_notice(&mut self, ctx: &mut Context, n: usize, notice: Notice) {
         ctx.log(Some(n), || notices::describe(&self.nodes, n, &notice));
         notices::hit_probes(&mut ctx.coverage, self.nodes[n].core.as_ref(), &self.voters, &notice);
+        self.check.releases.check_notice(ctx, &self.nodes[n], &notice);
         match notice {
             Notice::Removed => self.nodes[n].removal_noticed = true,
             Notice::LeaseLost { .. } => check::lease::check_lease_lost(ctx, &self.nodes, n),

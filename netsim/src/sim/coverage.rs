@@ -62,6 +62,13 @@ pub const ALL: &[&str] = &[
     "a provisional replica was adopted",
     "the leader rebalanced a service by itself",
     "an operator rebalanced a service",
+    "a new feature was refused",
+    "a new feature was accepted",
+    "a cluster converged with all members upgraded",
+    "a node sent a message with an unknown tag",
+    "an older leader confirmed an unknown record",
+    "an older node restarted with an unknown record on its disk",
+    "the tombstone of an unknown record was collected",
 ];
 
 /// The probe for a detected disk rollback. Only the `rewind` profile can reach it.

@@ -8,6 +8,7 @@ use super::event::SimEvent;
 use super::exemptions::Exemption;
 use super::node::{Node, Nodes};
 use super::plan::{Fault, Plan, PlannedFault, Stall};
+use super::releases::NEXT_RELEASE;
 use super::trace::TimelineEvent;
 use peer_core::Core;
 use peer_core::inspect::PersistedState;
@@ -15,6 +16,7 @@ use peer_core::io::Request;
 use peer_model::ids::NodeId;
 use peer_model::record::{Key, Value};
 use peer_model::voter_set::VoterSet;
+use peer_model::wire::version::VersionRange;
 use std::collections::BTreeMap;
 
 /// The faults of a plan.
@@ -65,6 +67,10 @@ impl FaultInjector {
                 }
             }
             Fault::Restart { node, .. } => restart(ctx, cluster, node % node_count, duration_us),
+            Fault::Upgrade { node, .. } => install(ctx, cluster, node % node_count, NEXT_RELEASE, duration_us),
+            Fault::Downgrade { node, .. } => {
+                install(ctx, cluster, node % node_count, VersionRange::CURRENT, duration_us)
+            }
             Fault::Partition { from, to, bidirectional, .. } => {
                 let pairs: Vec<(usize, usize)> =
                     from.iter().flat_map(|a| to.iter().map(move |b| (a % node_count, b % node_count))).collect();
@@ -372,6 +378,11 @@ fn restart(ctx: &mut Context, cluster: &mut Cluster, node: usize, duration_us: u
     cluster.nodes[node].restart_at = Some(restart_at);
     cluster.request(ctx, node, Request::Stop, None);
     ctx.schedule_at(restart_at, SimEvent::Start { node });
+}
+
+fn install(ctx: &mut Context, cluster: &mut Cluster, node: usize, release: VersionRange, duration_us: u64) {
+    cluster.nodes[node].installed_release = release;
+    restart(ctx, cluster, node, duration_us);
 }
 
 /// Removes the ids of replaced machines from the cluster if any disk was rolled back.

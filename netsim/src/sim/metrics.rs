@@ -159,7 +159,7 @@ mod tests {
     fn interner_shares_equal_records_and_separates_different_ones() {
         let record = |hlc| {
             let stamp = Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: NodeId::from_u128(7) };
-            Record { key: Key::Cluster, value: None, stamp, seq: 1, lineage: Default::default() }
+            Record { key: Key::Cluster, value: None, stamp, seq: 1, extension: None, lineage: Default::default() }
         };
         let (first, second) = (intern_record(record(1)), intern_record(record(1)));
         assert!(Arc::ptr_eq(&first, &second));

@@ -10,7 +10,7 @@
 //! From the top down:
 //!
 //! - `world` is the event loop. Start reading there.
-//! - `workload`, `volumes`, `faults` and `clients` act on the cluster from outside.
+//! - `workload`, `volumes`, `releases`, `faults` and `clients` act on the cluster from outside.
 //! - `cluster` runs the cores and executes their effects.
 //! - `check` holds the invariant checks.
 //! - [`exemptions`] lists the known limitations that the checks allow.
@@ -42,6 +42,7 @@ mod net;
 mod node;
 mod notices;
 pub mod plan;
+mod releases;
 mod requests;
 mod router;
 pub mod run;

@@ -8,6 +8,7 @@ use super::engine::{Engine, Host};
 use super::event::SimEvent;
 use super::mesh::Mesh;
 use super::plan::{Fault, Plan};
+use super::releases::NEXT_RELEASE;
 use super::router::Router;
 use super::standalone::Standalone;
 use crate::rng::Rng;
@@ -15,6 +16,7 @@ use peer_core::Core;
 use peer_core::io::{Event, FirstBoot};
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
+use peer_model::wire::version::VersionRange;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
@@ -34,6 +36,10 @@ pub struct Node {
     pub generation: u32,
     /// When the agent last started.
     pub started_at: u64,
+    /// The protocol versions of the release that the agent runs after its next start.
+    pub installed_release: VersionRange,
+    /// The protocol versions of the release with which the agent last started.
+    running_release: VersionRange,
     /// The machine's clocks.
     pub clock: Clock,
     /// The machine's disk.
@@ -96,6 +102,8 @@ impl Node {
             core: None,
             generation: 0,
             started_at: 0,
+            installed_release: VersionRange::CURRENT,
+            running_release: VersionRange::CURRENT,
             clock: Clock::new(ppm, offset_ms),
             disk: Disk::new(restores_disks),
             engine: Engine::new(plan.seed, index, conditions.engine_latency_us),
@@ -128,6 +136,11 @@ impl Node {
         self.generation == generation && self.core.is_some()
     }
 
+    /// Returns whether the agent last started as the next release.
+    pub fn runs_next_release(&self) -> bool {
+        self.running_release == NEXT_RELEASE
+    }
+
     /// Returns the term in which the node holds the lease according to its own clock.
     pub fn held_term(&self, now: u64) -> Option<Term> {
         self.core.as_ref()?.inspect().lease().held_term(self.clock.now(now).mono)
@@ -143,6 +156,7 @@ impl Node {
     pub fn begin_generation(&mut self, ctx: &mut Context) {
         self.generation += 1;
         self.started_at = ctx.now;
+        self.running_release = self.installed_release;
         self.busy_until = 0;
         self.wake_at = u64::MAX;
         self.restart_at = None;
@@ -269,8 +283,13 @@ impl Nodes {
     /// Returns the first node that can respond to a client, starting at index `from` and wrapping
     /// around.
     pub fn first_responsive(&self, from: usize, now: u64) -> Option<usize> {
-        let responds = |node: &Node| node.core.is_some() && node.paused_until <= now && node.restart_at.is_none();
-        (0..self.len()).map(|n| (from + n) % self.len()).find(|n| responds(&self[*n]))
+        self.responsive(from, now).next()
+    }
+
+    /// Returns all nodes that can respond to a client, in the order of [`Nodes::first_responsive`].
+    pub fn responsive(&self, from: usize, now: u64) -> impl Iterator<Item = usize> {
+        let responds = move |node: &Node| node.core.is_some() && node.paused_until <= now && node.restart_at.is_none();
+        (0..self.len()).map(move |n| (from + n) % self.len()).filter(move |n| responds(&self[*n]))
     }
 
     /// Replaces machine `n` with an empty one that has the given id.

@@ -204,6 +204,35 @@ pub enum Op {
         /// `off`, `spread` or `even`.
         to: String,
     },
+    /// Writes or deletes a record of an unknown kind, through a node that runs the next release.
+    WriteUnknown {
+        /// The class of the record's kind.
+        kind: UnknownKind,
+        /// Identifies the record among those of its kind.
+        id: u32,
+        /// The protocol version that the value needs, or `None` to delete the record.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        version: Option<u16>,
+    },
+    /// Sends a message of an unknown type, from a node that runs the next release.
+    SendUnknown {
+        /// Index of the receiver.
+        target: usize,
+        /// The message's tag. No message of the current release may have it.
+        tag: u32,
+    },
+}
+
+/// A kind of record that only the next release can read, named after its writer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UnknownKind {
+    /// The leader orders the writes.
+    Operator,
+    /// The record belongs to the node that receives the request.
+    Node,
+    /// The record is immutable, so a plan must write each id only once.
+    Any,
 }
 
 /// The settings of a network.
@@ -370,6 +399,20 @@ pub enum Fault {
     },
     /// Stops the agent gracefully, as SIGTERM does, and starts it again later.
     Restart {
+        /// Index of the affected node.
+        node: usize,
+        /// Downtime before the next start.
+        down_ms: u64,
+    },
+    /// Installs the next release, and restarts the agent gracefully if it is running.
+    Upgrade {
+        /// Index of the affected node.
+        node: usize,
+        /// Downtime before the next start.
+        down_ms: u64,
+    },
+    /// Installs the current release, and restarts the agent gracefully if it is running.
+    Downgrade {
         /// Index of the affected node.
         node: usize,
         /// Downtime before the next start.
@@ -642,6 +685,7 @@ impl Fault {
             PullsFail { node, .. } | StartsFail { node, .. } | EngineResponsesLost { node, .. } => vec![*node],
             EngineEventsLost { node, .. } | KillContainer { node, .. } | NetworkStall { node, .. } => vec![*node],
             Suspend { node, .. } | ReplaceMachine { node, .. } | LargeClockJump { node, .. } => vec![*node],
+            Upgrade { node, .. } | Downgrade { node, .. } => vec![*node],
             CrashLeader { .. } | IsolateLeader { .. } | IsolateLeaderCrashOthers { .. } | PauseLeader { .. } => {
                 Vec::new()
             }
@@ -659,6 +703,8 @@ impl Fault {
             | CrashLeader { down_ms }
             | PowerOffOthers { down_ms, .. }
             | Restart { down_ms, .. }
+            | Upgrade { down_ms, .. }
+            | Downgrade { down_ms, .. }
             | DiskRollback { down_ms, .. } => *down_ms,
             IsolateLeaderCrashOthers { duration_ms, .. }
             | Partition { duration_ms, .. }

@@ -2,6 +2,7 @@
 
 use super::check::Checkers;
 use super::check::history::{OperatorWrite, Response};
+use super::check::releases::check_refusal;
 use super::context::Context;
 use super::node::Nodes;
 use peer_core::inspect::PersistedState;
@@ -83,7 +84,7 @@ impl Requests {
                             let on_disk = nodes[node].disk.image().record(&write.key);
                             check.history.check_pending_write(ctx, node, write, on_disk.as_ref());
                         }
-                        None => check.records.check_pending_removal(ctx, nodes, node, request.key, accepted.index),
+                        None => check.records.check_pending_unordered(ctx, nodes, node, request.key, accepted.index),
                     }
                     Some(Response::Pending)
                 } else {
@@ -96,6 +97,7 @@ impl Requests {
             }
             Err(error) => {
                 ctx.coverage.hit("a write was rejected");
+                check_refusal(ctx, node, &error);
                 let text = error.to_string();
                 ctx.log(Some(node), || format!("op {} rejected: {text}", request.op));
                 // A write that was not saved is applied when the disk recovers.

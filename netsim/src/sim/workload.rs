@@ -7,7 +7,9 @@ use super::cluster::Cluster;
 use super::context::Context;
 use super::event::SimEvent;
 use super::exemptions::Exemption;
+use super::node::Nodes;
 use super::plan::{NetworkParams, Op, Plan, PlannedOp};
+use super::releases;
 use super::requests::PendingRequest;
 use super::spec;
 use super::volumes::{self, VolumeMoves};
@@ -58,7 +60,7 @@ impl Workload {
         if planned.op == Op::Join {
             return self.join(ctx, cluster, op_index);
         }
-        let Some(node) = cluster.nodes.first_responsive(planned.node, ctx.now) else { return };
+        let Some(node) = receiver_of(&planned.op, &cluster.nodes, planned.node, ctx.now) else { return };
         match &planned.op {
             Op::RunContainer { container, network } if cluster.nodes[node].router.is_present => {
                 ctx.log(Some(node), || format!("operator: {:?}", planned.op));
@@ -72,6 +74,7 @@ impl Workload {
                 return self.moves.start(ctx, cluster, node, volume, *target, *copy_ms);
             }
             Op::ReleaseVolume { volume } => return volumes::release(ctx, cluster, node, volume),
+            Op::SendUnknown { target, tag } => return releases::send_message(ctx, cluster, node, *target, *tag),
             _ => {}
         }
         let Some((request, key)) = build_request(cluster, node, &planned.op) else {
@@ -97,7 +100,8 @@ impl Workload {
     /// Sends the same request again, to another node if possible.
     pub fn retry(&mut self, ctx: &mut Context, cluster: &mut Cluster, op_index: usize) {
         let Some((request, key)) = self.retries.remove(&op_index).filter(|_| !ctx.faults_ended) else { return };
-        let Some(node) = cluster.nodes.first_responsive(self.ops[op_index].node + 1, ctx.now) else { return };
+        let planned = &self.ops[op_index];
+        let Some(node) = receiver_of(&planned.op, &cluster.nodes, planned.node + 1, ctx.now) else { return };
         if matches!(request, Request::RemoveNode { .. }) {
             if is_removal_unsafe(cluster, node) && ctx.is_exempt(Exemption::RemovalDuringFailure) {
                 return;
@@ -122,6 +126,12 @@ impl Workload {
         cluster.nodes[node].gone = false;
         ctx.schedule_in(MS, SimEvent::Start { node });
     }
+}
+
+/// Returns the first responsive node that supports an operation, starting at index `from`.
+fn receiver_of(op: &Op, nodes: &Nodes, from: usize, now: u64) -> Option<usize> {
+    let needs_next_release = matches!(op, Op::WriteUnknown { .. } | Op::SendUnknown { .. });
+    nodes.responsive(from, now).find(|n| !needs_next_release || nodes[*n].runs_next_release())
 }
 
 /// Creates a network again that was removed although a service needs it, as an operator would.
@@ -238,7 +248,8 @@ fn build_request(cluster: &Cluster, node: usize, op: &Op) -> Option<(Request, Ke
         }
         Op::RebalancePolicy { to } => (Request::SetRebalancePolicy(to.parse().ok()?), Key::RebalancePolicy),
         Op::Join | Op::RunContainer { .. } | Op::RemoveContainer { .. } => return None,
-        Op::MoveVolume { .. } | Op::ReleaseVolume { .. } => return None,
+        Op::MoveVolume { .. } | Op::ReleaseVolume { .. } | Op::SendUnknown { .. } => return None,
+        Op::WriteUnknown { kind, id, version } => releases::build_write(&cluster.nodes[node], *kind, *id, *version)?,
         Op::RemoveNode { target: n } => {
             let id = target(*n)?;
             (Request::RemoveNode { id, force: true }, Key::NodeSpec(id))

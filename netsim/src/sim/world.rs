@@ -29,7 +29,7 @@ use super::faults::{self, FaultInjector};
 use super::metrics::Metrics;
 use super::plan::Plan;
 use super::workload::{self, Workload};
-use super::{router, standalone, volumes};
+use super::{releases, router, standalone, volumes};
 use peer_core::io::{Event, MeshEvent};
 
 /// The complete state of a simulation.
@@ -194,6 +194,9 @@ impl World {
             workload::recreate_missing_network(ctx, cluster);
             volumes::release_lost(ctx, cluster);
             self.convergence.check(ctx, &cluster.nodes, &cluster.check);
+            if self.convergence.converged_at.is_some() {
+                releases::check_feature_available(ctx, cluster);
+            }
         } else if ctx.now >= self.faults_end_at {
             self.faults.end_all(ctx, cluster);
         }

@@ -7,4 +7,5 @@ mod conformance;
 mod drivers;
 mod linearity;
 mod model;
+mod releases;
 mod simulator;

@@ -231,3 +231,33 @@ async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
         false => Ok(addrs),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_model::ids::NodeId;
+    use peer_model::wire::message::MemberState;
+
+    #[test]
+    fn bootstrap_file_matches_golden_bytes() {
+        let file = BootstrapFile {
+            members: Some(vec![MemberEntry {
+                node: NodeId::from_u128(0x0102),
+                addr: "192.0.2.1:7001".parse().unwrap(),
+                generation: 400,
+                incarnation: 500,
+                state: MemberState::Suspect,
+            }]),
+            join_secret: "secret".into(),
+            network_settings: NetworkSettings {
+                address_pools: vec!["10.1.0.0/16".parse().unwrap()],
+                subnet_prefix_len: 22,
+                encrypted: true,
+                direct_ports: false,
+            },
+        };
+        peer_golden::check("bootstrap.txt", |golden| {
+            golden.round_trip(BOOTSTRAP_FILE, &file);
+        });
+    }
+}

@@ -63,6 +63,7 @@ use peer_mesh::{DataPlane, TunnelFuture, TunnelOpener};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
+use peer_model::wire::version::VersionRange;
 use peer_runtime::clock::Clock;
 use peer_runtime::log_names;
 use peer_storage::Disk;
@@ -200,6 +201,7 @@ impl Agent {
             hostname: config.hostname.clone(),
             addr,
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+            protocol: VersionRange::CURRENT,
             timing: config.timing,
             network,
             durable,

@@ -165,3 +165,28 @@ impl Routers for ProbeService {
         Box::pin(async { timeout(PROBE_TIMEOUT, probing).await.unwrap_or(Err(ProbeError::NoResponse)) })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probe_messages_match_golden_bytes() {
+        let works = PathProbe::Works { round_trip: Duration::new(1, 2_000), mtu: Some(1_420) };
+        let report: ProbeReport = Ok([(NodeId::from_u128(0x0102), works.clone())].into());
+        let probes = [("Works", works), ("TunnelBlocked", PathProbe::TunnelBlocked), ("Blocked", PathProbe::Blocked)];
+        let errors = [
+            ("NoResponse", ProbeError::NoResponse),
+            ("Busy", ProbeError::Busy),
+            ("Router", ProbeError::Router("stopped".into())),
+        ];
+        peer_golden::check("probe-stream.txt", |golden| {
+            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
+            golden.variants("ProbeRequest", &[("Ping", ProbeRequest::Ping), ("Probe", ProbeRequest::Probe)]);
+            golden.value("ProbeReport::Ok", &report);
+            golden.value("ProbeReport::Err", &ProbeReport::Err(ProbeError::Busy));
+            golden.variants("PathProbe", &probes);
+            golden.variants("ProbeError", &errors);
+        });
+    }
+}

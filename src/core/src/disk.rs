@@ -21,3 +21,77 @@ pub const PERMITS: &[u8] = b"permits";
 pub fn put(key: &[u8], value: &impl Serialize) -> (Vec<u8>, Option<Vec<u8>>) {
     (key.to_vec(), Some(codec::encode(value)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_lease::DurableState;
+    use peer_model::ids::{NodeId, TaskId};
+    use peer_model::lineage::Lineage;
+    use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
+    use peer_model::voter_set::{VoterSet, VoterSetId};
+    use peer_model::wire::message::{MemberEntry, MemberState};
+    use peer_store::{Store, disk_log_key, disk_record_key};
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    const NODE: NodeId = NodeId::from_u128(0x0102);
+
+    fn term(round: u64) -> Term {
+        Term { round, node: NODE }
+    }
+
+    #[test]
+    fn every_entry_matches_golden_bytes() {
+        let lease = DurableState {
+            promised: term(301),
+            voter_set: VoterSet { id: VoterSetId { epoch: 2, term: term(302), version: 3 }, voters: [NODE].into() },
+            round_used: 303,
+            promise_floor: term(304),
+            restored: true,
+        };
+        let member = MemberEntry {
+            node: NODE,
+            addr: "192.0.2.1:7001".parse().unwrap(),
+            generation: 400,
+            incarnation: 500,
+            state: MemberState::Suspect,
+        };
+        let keys = [GENERATION, LEASE, MEMBERS, MEMBERSHIP_ENDED, PERMITS];
+        let key_count = include_str!("disk.rs").lines().filter(|line| line.starts_with("pub const ")).count();
+        assert_eq!(keys.len(), key_count, "every disk key needs a sample in this test");
+        // The name of each line is the disk key.
+        let [generation, lease_key, members, membership_ended, permits] = keys.map(|key| str::from_utf8(key).unwrap());
+        peer_golden::check("disk.txt", |golden| {
+            golden.value(generation, &5_000_000_000u64);
+            golden.value(lease_key, &lease);
+            golden.value(members, &vec![member]);
+            golden.value(membership_ended, &true);
+            golden.value(permits, &BTreeMap::from([(TaskId::from_u128(0x0304), 6_000_000_000u64)]));
+        });
+    }
+
+    #[test]
+    fn store_loads_golden_entries() {
+        let (log, number) = (LogId { author: NODE, generation: 70_000 }, 600u32);
+        let record = Record {
+            key: Key::NodeName(NODE),
+            value: Some(Value::NodeName("alias".into())),
+            extension: None,
+            stamp: Stamp { term: term(301), hlc: Hlc(7_000_000_000), author: NODE },
+            seq: log.seq(number),
+            lineage: Lineage::default(),
+        };
+        let (record_key, log_key) = (disk_record_key(&record.key), disk_log_key(log));
+        peer_golden::check("store.txt", |golden| {
+            golden.bytes("record-key", &record_key);
+            golden.value("record", &record);
+            golden.bytes("log-key", &log_key);
+            golden.value("log", &number);
+        });
+        let entries = BTreeMap::from([(record_key, codec::encode(&record)), (log_key, codec::encode(&number))]);
+        let store = Store::load(NodeId::from_u128(9), 1, Arc::new, &entries).unwrap();
+        assert_eq!(store.record(&record.key), Some(&record));
+        assert_eq!(store.version_vector().get(&log), Some(&number));
+    }
+}

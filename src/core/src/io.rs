@@ -12,7 +12,9 @@ use peer_model::object::ObjectKind;
 use peer_model::rebalance::{Moves, RebalancePolicy};
 use peer_model::record::{Hlc, RevisionId, SwarmSettings};
 use peer_model::volume::HoldPurpose;
+use peer_model::wire::envelope::{RawKey, RawValue};
 use peer_model::wire::message::MemberEntry;
+use peer_model::wire::version::VersionRange;
 use peer_network::Change;
 pub use peer_network::NetworkEvent;
 pub use peer_routing::MeshEvent;
@@ -38,6 +40,8 @@ pub struct Boot {
     pub addr: SocketAddr,
     /// The version of the agent program.
     pub agent_version: String,
+    /// The protocol versions that this node announces. An agent uses [`VersionRange::CURRENT`].
+    pub protocol: VersionRange,
     /// Protocol intervals and timeouts.
     pub timing: Timing,
     /// Whether this node takes part in the cluster network. If it does not, the core emits no
@@ -465,6 +469,14 @@ pub enum Request {
     },
     /// Sets when the leader rebalances services by itself.
     SetRebalancePolicy(RebalancePolicy),
+    /// Writes a record whose kind this build cannot read. The API never sends this request. It lets
+    /// the simulator and the tests act as a later release.
+    WriteUnknown {
+        /// The key. Its kind must be unknown, and must not belong to the leader.
+        key: RawKey,
+        /// The value, or `None` to delete the record.
+        value: Option<RawValue>,
+    },
     /// Forms a new voter set from the live nodes. Used when a majority of the voters is permanently
     /// lost.
     Recover,

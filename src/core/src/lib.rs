@@ -357,6 +357,9 @@ impl Core {
                 self.cluster.members.detector.record_message(from, now.mono);
                 self.dispatch(from, message, now);
             }
+            Err(_) if peer_model::wire::message::is_from_later_version(bytes) => {
+                self.cluster.members.detector.record_message(from, now.mono);
+            }
             Err(error) => self.outbox.warn(format!("dropped a message from node {from}: {error}")),
         }
     }

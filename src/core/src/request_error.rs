@@ -6,6 +6,7 @@ use peer_model::limits;
 use peer_model::object::{ObjectKind, ObjectMetaError};
 use peer_model::spec::{PublishMode, SpecError};
 use peer_model::volume::{HoldPurpose, MAX_VOLUME_NAME_BYTES};
+use peer_model::wire::version::Feature;
 use peer_network::allocator::SubnetError;
 use std::net::SocketAddr;
 
@@ -165,6 +166,17 @@ pub enum RequestError {
         /// The hostname of the node that coordinates it.
         hostname: String,
     },
+    /// Some members do not support a feature that the request needs.
+    #[error(
+        "{} needs protocol version {} on every node: upgrade peer on {}, or remove the nodes that will not return",
+        .feature.name, .feature.since, .nodes.join(", ")
+    )]
+    UpgradeRequired {
+        /// The feature.
+        feature: Feature,
+        /// The hostnames of those members, sorted.
+        nodes: Vec<String>,
+    },
     /// Recovery was requested although there is a quorum.
     #[error("a majority of the voters is alive: there is nothing to recover")]
     NothingToRecover,
@@ -241,7 +253,9 @@ impl RequestError {
             Self::OutOfSequence => ErrorCode::OutOfSequence,
             Self::ReferenceNotFound { .. } => ErrorCode::ReferenceNotFound,
             Self::PortInUse { .. } => ErrorCode::PortInUse,
-            Self::NoFreePort | Self::IngressExists | Self::VolumeHeld { .. } => ErrorCode::Conflict,
+            Self::NoFreePort | Self::IngressExists | Self::UpgradeRequired { .. } | Self::VolumeHeld { .. } => {
+                ErrorCode::Conflict
+            }
             Self::ObjectRenamed => ErrorCode::ImmutableContent,
             Self::InvalidSpec(_)
             | Self::InvalidObject(_)

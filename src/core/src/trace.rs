@@ -207,7 +207,7 @@ impl TraceRecorder {
 
 fn redacted_record(record: &Record) -> TraceEvent {
     let value = match &record.value {
-        Some(Value::Cluster(_) | Value::Object(_)) | None => None,
+        Some(Value::Cluster(_) | Value::Object(_) | Value::Unknown(_)) | None => None,
         Some(Value::Revision(revision)) => Some(Value::Revision(Revision { registry_auth: None, ..revision.clone() })),
         Some(value) => Some(value.clone()),
     };
@@ -251,8 +251,14 @@ mod tests {
         for (key, value) in
             [(Key::Revision(service, id), Value::Revision(revision)), (Key::Cluster, Value::Cluster(settings))]
         {
-            let event =
-                redacted_record(&Record { key, value: Some(value), stamp, seq: 1, lineage: Default::default() });
+            let event = redacted_record(&Record {
+                key,
+                value: Some(value),
+                stamp,
+                seq: 1,
+                extension: None,
+                lineage: Default::default(),
+            });
             let text = serde_json::to_string(&event).unwrap();
             assert!(!text.contains("a-login") && !text.contains("a-secret"), "{text}");
             // The event survives a JSON round trip.

@@ -339,4 +339,39 @@ mod tests {
         PacketCodec.encode_member(&Member::alive(id(1, MAX_GENERATION + 1)), &mut bytes).unwrap();
         assert!(matches!(PacketCodec.decode_member(&mut bytes.as_slice()), Err(PacketError::GenerationTooHigh(_))));
     }
+
+    #[test]
+    fn every_packet_matches_golden_bytes() {
+        use foca::Message::*;
+        let messages = [
+            ("Ping", Ping(251)),
+            ("Ack", Ack(252)),
+            ("PingReq", PingReq { target: id(5, 6), probe_number: 253 }),
+            ("IndirectPing", IndirectPing { origin: id(5, 6), probe_number: 253 }),
+            ("IndirectAck", IndirectAck { target: id(5, 6), probe_number: 253 }),
+            ("ForwardedAck", ForwardedAck { origin: id(5, 6), probe_number: 253 }),
+            ("Announce", Announce),
+            ("Feed", Feed),
+            ("Gossip", Gossip),
+            ("Broadcast", Broadcast),
+            ("TurnUndead", TurnUndead),
+        ];
+        let states = [foca::State::Alive, foca::State::Suspect, foca::State::Down];
+        peer_golden::assert_all_variants("foca::Message", messages.iter().map(|(_, message)| message));
+        peer_golden::assert_all_variants("foca::State", &states);
+        let src = Identity::new(NodeId::from_u128(1), "192.0.2.1:7001".parse().unwrap(), 400);
+        let header = |message| Header { src: src.clone(), src_incarnation: 500, dst: id(3, 4), message };
+        peer_golden::check("gossip.txt", |golden| {
+            for (name, message) in messages {
+                let (header, mut bytes) = (header(message), Vec::new());
+                PacketCodec.encode_header(&header, &mut bytes).unwrap();
+                golden.bytes(&format!("Header::{name}"), &bytes);
+                assert_eq!(peek(&bytes).unwrap().header, header);
+            }
+            let updates = states.map(|state| Member::new(id(7, 8), 600, state));
+            let packet = encode_packet(&header(Gossip), &updates);
+            golden.bytes("packet-with-updates", &packet);
+            assert_eq!(peek(&packet).unwrap().updates(), updates);
+        });
+    }
 }

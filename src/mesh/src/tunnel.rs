@@ -256,4 +256,16 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn handshake_matches_golden_bytes() {
+        peer_golden::check("tunnel-stream.txt", |golden| {
+            for kind in (0..=u8::MAX).filter_map(TunnelKind::from_byte) {
+                golden.bytes(&format!("header-{kind:?}"), &encode_header(kind, TaskId::from_u128(0x0102), 8_080));
+            }
+            golden.bytes("STATUS_CONNECTED", &[STATUS_CONNECTED]);
+            golden.bytes("STATUS_NOT_FOUND", &[STATUS_NOT_FOUND]);
+            golden.bytes("STATUS_REFUSED", &[STATUS_REFUSED]);
+        });
+    }
 }

@@ -3,6 +3,7 @@
 use crate::ids::NodeId;
 use crate::network::NetworkSupport;
 use crate::time::WallTime;
+use crate::wire::version::VersionRange;
 use peer_api_types as api;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,6 +28,8 @@ pub struct NodeDescription {
     pub memory_bytes: u64,
     /// Version of the agent.
     pub agent_version: String,
+    /// The protocol versions that the agent supports.
+    pub protocol: VersionRange,
     /// Version of the container engine.
     pub engine_version: String,
     /// Labels of the container engine.

@@ -11,6 +11,7 @@ use crate::object::{Object, ObjectKind};
 use crate::rebalance::{Rebalance, RebalancePolicy};
 use crate::time::WallTime;
 use crate::volume::{VolumeBinding, is_valid_volume_name};
+use crate::wire::envelope::{RawKey, RawValue, Writer};
 use crate::{node::*, rollout::Rollout, service::*, task::*, voter_set::VoterSet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -86,6 +87,7 @@ impl RevisionId {
 
 /// The key of a replicated record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum Key {
     /// Cluster-wide settings. Written by operators.
     Cluster,
@@ -138,11 +140,14 @@ pub enum Key {
     /// An immutable list of removed nodes, which outlives their other records. Written by the
     /// leader. The key is unique, so the record needs no term.
     RemovedNodes(WriteId),
+    /// A key whose kind a later release has introduced.
+    Unknown(Box<RawKey>),
 }
 
 /// The value of a replicated record.
 ///
-/// The encoding is positional, so add a new variant instead of adding a field to an existing one.
+/// See [`crate::wire::envelope`] for the encoding and for the changes that it allows. The derived
+/// encoding is only for traces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Value {
     /// Value of [`Key::Cluster`].
@@ -193,15 +198,19 @@ pub enum Value {
     IngressNetwork(Option<Object>),
     /// Value of [`Key::RemovedNodes`].
     RemovedNodes(BTreeSet<NodeId>),
+    /// Value of [`Key::Unknown`].
+    Unknown(Box<RawValue>),
 }
 
 /// One version of one key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// The key.
     pub key: Key,
     /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
+    /// The fields that a later release has appended to the value.
+    pub extension: Option<Box<RawValue>>,
     /// Orders this version among the other versions of the key.
     pub stamp: Stamp,
     /// Sequence number assigned by `stamp.author`. The upper 32 bits are the author's generation.
@@ -325,6 +334,7 @@ impl Key {
             (Key::RebalancePolicy, Value::RebalancePolicy(_)) => true,
             (Key::SwarmSettings, Value::SwarmSettings(_)) | (Key::NodeName(_), Value::NodeName(_)) => true,
             (Key::IngressNetwork, Value::IngressNetwork(_)) | (Key::RemovedNodes(_), Value::RemovedNodes(_)) => true,
+            (Key::Unknown(_), Value::Unknown(_)) => true,
             _ => false,
         }
     }
@@ -332,8 +342,7 @@ impl Key {
     /// Returns true if operators write this key and the leader orders their writes. A revision
     /// needs no order, because each has its own key.
     pub fn is_ordered(&self) -> bool {
-        let is_node_owned = matches!(self, Key::NodeDescription(_) | Key::TaskStatus(_) | Key::Attachments(_));
-        !is_node_owned && !self.is_leader_owned() && !matches!(self, Key::Revision(..) | Key::RemovedNodes(_))
+        self.writer() == Writer::Operator
     }
 
     /// Returns true if `value` removes a node, or deletes an ordered record of a removed node. Such a
@@ -347,10 +356,7 @@ impl Key {
 
     /// Returns true if only the leader writes this key, under its term.
     pub fn is_leader_owned(&self) -> bool {
-        matches!(
-            self,
-            Key::VoterSet | Key::Rollout(_) | Key::Task(_) | Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_)
-        )
+        self.writer() == Writer::Leader
     }
 }
 

@@ -5,6 +5,7 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::spec::{ServiceSpec, parse};
 use peer_model::time::WallTime;
+use peer_model::wire::version::VersionRange;
 use std::collections::BTreeMap;
 
 /// One gibibyte, in bytes.
@@ -28,6 +29,7 @@ pub fn node(n: u128) -> NodeInfo {
             nano_cpus: 4_000_000_000,
             memory_bytes: 8 * GIB,
             agent_version: String::new(),
+            protocol: VersionRange::CURRENT,
             engine_version: String::new(),
             engine_labels: BTreeMap::new(),
             engine: EngineState::Ready,

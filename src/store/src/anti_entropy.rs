@@ -24,7 +24,7 @@ use super::{Output, Store};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{MAX_DELTA_BYTES, MAX_DELTA_RECORDS};
-use peer_model::record::{LogId, Record, Value};
+use peer_model::record::{Key, LogId, Record, Value};
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::BTreeSet;
@@ -335,7 +335,11 @@ pub fn records_per_message(records: &[Record]) -> usize {
 /// constant.
 pub(super) fn estimated_size(record: &Record) -> usize {
     let lineage = 32 * record.lineage.writes().len();
+    let extension = record.extension.as_ref().map_or(0, |extension| extension.bytes.len());
+    let key = if let Key::Unknown(key) = &record.key { key.bytes.len() } else { 0 };
     lineage
+        + extension
+        + key
         + match &record.value {
             Some(Value::Revision(revision)) => {
                 256 + revision.spec_json.len() + revision.registry_auth.as_ref().map_or(0, String::len)
@@ -345,8 +349,9 @@ pub(super) fn estimated_size(record: &Record) -> usize {
             Some(Value::Object(object)) => 256 + object.data.len() + 2 * object.spec_json.len(),
             Some(Value::NodeSpec(spec)) => 512 + spec.labels.iter().map(|(k, v)| k.len() + v.len() + 2).sum::<usize>(),
             Some(value @ (Value::NodeDescription(_) | Value::NodeBlocks(_) | Value::Attachments(_))) => {
-                128 + peer_model::wire::codec::encode(value).len()
+                128 + value.to_raw().bytes.len()
             }
+            Some(Value::Unknown(value)) => 256 + value.bytes.len(),
             Some(Value::Task(task)) => 512 + 20 * task.addresses.len(),
             Some(Value::Rebalance(rebalance)) => 256 + 32 * rebalance.moves.len(),
             Some(Value::Volume(binding)) => 256 + 2 * binding.name.len(),

@@ -295,6 +295,11 @@ impl Store {
         self.records.tombstone_count()
     }
 
+    /// Returns the number of records whose kind this build cannot read, excluding tombstones.
+    pub fn unknown_count(&self) -> usize {
+        self.records.keys(KeyKind::Unknown).count()
+    }
+
     /// Returns true if there are no records and no tombstones.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
@@ -589,8 +594,18 @@ impl Store {
     /// Adds a record to this generation's log. The caller must persist and push it.
     fn append(&mut self, key: Key, value: Option<Value>, stamp: Stamp, lineage: Lineage) -> Arc<Record> {
         debug_assert!(value.as_ref().is_none_or(|v| key.matches_value(v)), "the value does not match the key {key:?}");
+        self.append_record(Record { key, value, extension: None, stamp, seq: 0, lineage })
+    }
+
+    /// Adds another version of a record to this generation's log. It keeps the value, including the
+    /// fields that this build cannot read.
+    fn append_copy(&mut self, old: &Record, stamp: Stamp) -> Arc<Record> {
+        self.append_record(Record { stamp, ..old.clone() })
+    }
+
+    fn append_record(&mut self, record: Record) -> Arc<Record> {
         let seq = self.next_seq();
-        let record = (self.allocator)(Record { key, value, stamp, seq, lineage });
+        let record = (self.allocator)(Record { seq, ..record });
         self.insert_if_newer(&record);
         record
     }

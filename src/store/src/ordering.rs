@@ -59,7 +59,7 @@ impl Store {
                 records.extend(self.copy_to_own_log(&Key::Revision(service.id, service.current)));
             }
             let stamp = Stamp { term, hlc: self.next_timestamp_with_counter(0, now), author: self.me };
-            records.push(self.append(key, current.value.clone(), stamp, current.lineage.clone()));
+            records.push(self.append_copy(&current, stamp));
         }
         let wrote = !records.is_empty();
         self.commit_own(records);
@@ -72,7 +72,7 @@ impl Store {
         let old = self.records.get(key).filter(|r| r.value.is_some() && r.position().0 != self.own_log)?.clone();
         let stamp = self.stamp_above(Some(&old));
         self.clock = self.clock.max(stamp.hlc);
-        Some(self.append(old.key.clone(), old.value.clone(), stamp, Lineage::default()))
+        Some(self.append_copy(&old, stamp))
     }
 
     pub(super) fn append_proposal(&mut self, key: Key, value: Option<Value>, now: Now) -> Arc<Record> {
@@ -123,7 +123,7 @@ impl Store {
             }
             if outlives_release || (old.lineage.extends(&current.lineage) && self.can_propose(&old.key)) {
                 let stamp = self.stamp_above(Some(&current));
-                rewritten.push(self.append(old.key.clone(), old.value.clone(), stamp, old.lineage.clone()));
+                rewritten.push(self.append_copy(&old, stamp));
             } else {
                 self.outputs.push_back(Output::WritesLost { record: old, writes });
             }

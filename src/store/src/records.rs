@@ -36,6 +36,7 @@ pub(super) enum KeyKind {
     Addresses,
     Remaining,
     RemovedNodes,
+    Unknown,
 }
 
 impl KeyKind {
@@ -54,6 +55,7 @@ impl KeyKind {
             Key::MetricsSalt | Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => KeyKind::Remaining,
             Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork => KeyKind::Remaining,
             Key::RemovedNodes(_) => KeyKind::RemovedNodes,
+            Key::Unknown(_) => KeyKind::Unknown,
         }
     }
 }
@@ -65,7 +67,7 @@ type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 pub(super) struct RecordIndex {
     hasher: FixedState,
     by_key: HashTable<Arc<Record>>,
-    live: [OrderedRecords; KeyKind::RemovedNodes as usize + 1],
+    live: [OrderedRecords; KeyKind::Unknown as usize + 1],
     tombstones: OrderedRecords,
     /// The number of tombstones for each second in which one was written.
     tombstone_ages: BTreeMap<u64, usize>,
@@ -294,7 +296,7 @@ mod tests {
             for (id, kind, write) in steps {
                 let key = &keys(id)[kind];
                 if let Some(value) = write {
-                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::TaskHistoryLimit), stamp, seq: 1, lineage: Default::default() });
+                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::TaskHistoryLimit), stamp, seq: 1, extension: None, lineage: Default::default() });
                     prop_assert_eq!(records.insert(record.clone()), reference.insert(key.clone(), record));
                 } else {
                     prop_assert_eq!(records.remove(key), reference.remove(key));

@@ -1,5 +1,6 @@
 //! Test harness for the store, and tests of replication, restarts and the disk format.
 mod deltas;
+mod later_release;
 mod ordering;
 mod rejected;
 mod tombstones;
@@ -269,7 +270,14 @@ fn node_spec_record(author: u128, number: u32, now: Now) -> Record {
     let spec = NodeSpec { labels: BTreeMap::from([(number.to_string(), String::new())]), ..NodeSpec::new(author) };
     let stamp = Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, number as u16), author };
     let seq = LogId { author, generation: 1 }.seq(number);
-    Record { key: Key::NodeSpec(author), value: Some(Value::NodeSpec(spec)), stamp, seq, lineage: Default::default() }
+    Record {
+        key: Key::NodeSpec(author),
+        value: Some(Value::NodeSpec(spec)),
+        stamp,
+        seq,
+        extension: None,
+        lineage: Default::default(),
+    }
 }
 
 /// Returns two stores that both have one record from each of 1,000 authors.
@@ -312,7 +320,14 @@ fn versions_with_equal_stamps_resolve_identically_on_all_nodes() {
 fn load_rejects_impossible_timestamp() {
     let stamp = |hlc| Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: node(2) };
     let load = |hlc| {
-        let record = Record { key: Key::Cluster, value: None, stamp: stamp(hlc), seq: 1, lineage: Default::default() };
+        let record = Record {
+            key: Key::Cluster,
+            value: None,
+            stamp: stamp(hlc),
+            seq: 1,
+            extension: None,
+            lineage: Default::default(),
+        };
         let disk = BTreeMap::from([(disk_record_key(&record.key), codec::encode(&record))]);
         Store::load(node(1), 1, Arc::new, &disk)
     };

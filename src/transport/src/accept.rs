@@ -94,7 +94,13 @@ async fn accept_member(state: &Arc<NetState>, conn: Connection, from: SocketAddr
         Ok(Ok(Hello::Member { .. })) if node == state.local_id => {
             state.log_rejection(from, "the client presented this node's own certificate");
         }
-        Ok(Ok(Hello::Member { instance, uptime_ms })) => {
+        Ok(Ok(Hello::Member { instance, uptime_ms, protocol })) => {
+            if let Err(error) = state.protocol.negotiate(protocol) {
+                state.log_rejection(from, &error.to_string());
+                // The client finds the same error in this node's hello.
+                let _ = timeout(state.timing.handshake, dial::send_rejection(&conn, &Hello::member(state))).await;
+                return close(&conn, close_reason::INCOMPATIBLE);
+            }
             return respond(state, conn, node, Instance::new(instance, uptime_ms), from).await;
         }
         // Only the side that accepts a connection sends these.
@@ -113,7 +119,7 @@ async fn respond(state: &Arc<NetState>, conn: Connection, node: NodeId, instance
         let _ = timeout(time_limit, dial::send_rejection(&conn, &Hello::Refused { active })).await;
         return close(&conn, close_reason::DUPLICATE_NODE);
     }
-    match timeout(time_limit, dial::send_hello(&conn, &Hello::member(state.instance))).await {
+    match timeout(time_limit, dial::send_hello(&conn, &Hello::member(state))).await {
         Ok(Ok(())) => state.register(conn, node, node, instance),
         Ok(Err(_)) | Err(_) => close(&conn, close_reason::PROTOCOL_VIOLATION),
     }

@@ -27,6 +27,8 @@ pub const JOIN_FINISHED: VarInt = VarInt::from_u32(8);
 pub const DUPLICATE_NODE: VarInt = VarInt::from_u32(10);
 /// The closing node's address has changed.
 pub const ADDRESS_CHANGED: VarInt = VarInt::from_u32(11);
+/// The two nodes have no protocol version in common.
+pub const INCOMPATIBLE: VarInt = VarInt::from_u32(12);
 
 /// The remote agent's port is closed.
 pub const PORT_CLOSED: VarInt = VarInt::from_u32(9);
@@ -95,6 +97,7 @@ fn reason_text(code: VarInt) -> &'static str {
         BUSY => "busy, try again",
         DUPLICATE_NODE => "two agents run as the same node, because a data directory was copied",
         ADDRESS_CHANGED => "the node's address has changed",
+        INCOMPATIBLE => "no common protocol version",
         _ => "done",
     }
 }

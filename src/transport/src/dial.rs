@@ -5,6 +5,9 @@
 //! verified the client's certificate. Each hello also contains the sender's instance id, so that
 //! restarts are detected. A server that has banned the client sends the removal record instead, and
 //! a server that has a link to an older instance of the client's node sends a refusal.
+//!
+//! The hellos also contain the supported protocol versions, so their encoding can never change. A
+//! connection without a common version does not become a link.
 
 use super::close_reason::{self, ConnectFailure, classify};
 use super::duplicates::{self, Instance};
@@ -16,6 +19,7 @@ use peer_identity::NodeName;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::codec;
+use peer_model::wire::version::VersionRange;
 use quinn::{Connection, ReadToEndError};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -33,6 +37,8 @@ pub enum Hello {
         instance: u64,
         /// How long that process has been running.
         uptime_ms: u64,
+        /// The protocol versions that the sender supports.
+        protocol: VersionRange,
     },
     /// The server has banned the client.
     Removed {
@@ -49,16 +55,20 @@ pub enum Hello {
 }
 
 impl Hello {
-    /// Returns the hello with which `instance` requests or accepts a link.
-    pub fn member(instance: Instance) -> Self {
-        Self::Member { instance: instance.id, uptime_ms: instance.uptime_ms() }
+    /// Returns the hello with which this agent requests or accepts a link.
+    pub fn member(state: &NetState) -> Self {
+        Self::Member { instance: state.instance.id, uptime_ms: state.instance.uptime_ms(), protocol: state.protocol }
     }
 }
 
 /// Connects to `node` at `addr`, and registers the link or records the failure.
 pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
-    match dial(&state, node, addr, || Hello::member(state.instance)).await {
-        Ok((conn, Hello::Member { instance, uptime_ms })) => {
+    match dial(&state, node, addr, || Hello::member(&state)).await {
+        Ok((conn, Hello::Member { instance, uptime_ms, protocol })) => {
+            if let Err(error) = state.protocol.negotiate(protocol) {
+                close_reason::close(&conn, close_reason::INCOMPATIBLE);
+                return state.dial_failed(node, addr, ConnectFailure::Rejected(error.to_string()));
+            }
             let instance = Instance::new(instance, uptime_ms);
             let Some(active) = duplicates::find_older_instance(&state, node, instance, addr).await else {
                 return state.register(conn, node, state.local_id, instance);

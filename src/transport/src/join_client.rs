@@ -15,6 +15,7 @@ use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::time::WallTime;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
+use peer_model::wire::version::VersionRange;
 use quinn::{Connection, Endpoint};
 use rcgen::PublicKeyData;
 use rustls_pki_types::CertificateDer;
@@ -41,6 +42,8 @@ pub const MAX_HOSTNAME_BYTES: usize = 253;
 /// The message that a node sends to join.
 #[derive(Serialize, Deserialize)]
 pub(super) struct JoinRequest {
+    /// The protocol versions that the joining agent supports.
+    pub protocol: VersionRange,
     /// The secret from the join token.
     pub secret: String,
     /// The joining node's id, derived from its public key.
@@ -211,6 +214,7 @@ async fn join_at(
     // The cluster id is not known yet. The server writes the correct name into the certificate.
     let name = NodeName { node, cluster: peer_model::ids::ClusterId::from_u128(0) };
     let request = JoinRequest {
+        protocol: VersionRange::CURRENT,
         secret: token.secret().to_owned(),
         node,
         csr_der: certs::signing_request(name, &key).map_err(|e| local_error(e.to_string()))?,

@@ -14,6 +14,7 @@ use super::{JoinAttempt, JoinRejection};
 use peer_identity::IdentityError;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
+use peer_model::wire::version::IncompatibleVersions;
 use peer_runtime::clock::wall;
 use quinn::Connection;
 use std::net::{IpAddr, SocketAddr};
@@ -28,6 +29,8 @@ enum RequestRejection {
     RateLimited { ip: IpAddr, wait: Duration },
     #[error("cannot read the request: {0}")]
     Malformed(codec::CodecError),
+    #[error(transparent)]
+    Incompatible(IncompatibleVersions),
     #[error("the host name is empty, too long or not printable")]
     InvalidHostname,
     #[error("the node's advertised address has no port")]
@@ -85,6 +88,8 @@ async fn handle_request(state: &NetState, bytes: &[u8], from: SocketAddr) -> Res
         return Err(RequestRejection::RateLimited { ip: source, wait });
     }
     let request: JoinRequest = codec::decode(bytes, MAX_JOIN_REQUEST_BYTES).map_err(RequestRejection::Malformed)?;
+    // The joining node prints the error, so it describes that node as the local one.
+    request.protocol.negotiate(state.protocol).map_err(RequestRejection::Incompatible)?;
     validate(&request)?;
     let node = request.node;
     if node == state.local_id || state.banned.contains(node) {

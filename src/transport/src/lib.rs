@@ -45,6 +45,8 @@ mod accept;
 mod close_reason;
 mod dial;
 mod duplicates;
+#[cfg(test)]
+mod golden_tests;
 pub mod interface;
 mod join_client;
 mod join_rate_limit;
@@ -72,6 +74,7 @@ use peer_identity::random::{self, RandomError};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::message::MemberEntry;
+use peer_model::wire::version::VersionRange;
 use quinn::Endpoint;
 use socket2::{Domain, Protocol, Socket, Type};
 use state::{Credentials, LinkLookup, NetState, NetStateParams};
@@ -114,12 +117,14 @@ pub struct NetConfig {
     pub banned: BTreeMap<NodeId, Vec<u8>>,
     /// Timeouts and intervals.
     pub timing: Timing,
+    /// The protocol versions that this agent supports.
+    pub protocol: VersionRange,
 }
 
 impl NetConfig {
     /// Creates a configuration with default timing and no banned nodes.
     pub fn new(listen: SocketAddr, identity: Arc<Identity>) -> Self {
-        Self { listen, identity, banned: BTreeMap::new(), timing: Timing::default() }
+        Self { listen, identity, banned: BTreeMap::new(), timing: Timing::default(), protocol: VersionRange::CURRENT }
     }
 }
 
@@ -297,7 +302,7 @@ impl Net {
     /// Fails if the address cannot be bound, the identity is unusable for TLS, or no randomness is
     /// available.
     pub fn start(config: NetConfig, join: JoinService) -> Result<(Self, mpsc::Receiver<NetEvent>), NetError> {
-        let NetConfig { listen, identity, banned: banned_at_start, timing } = config;
+        let NetConfig { listen, identity, banned: banned_at_start, timing, protocol } = config;
         let banned = BanList::default();
         banned.add(banned_at_start);
         let server = server_config(&identity, &timing)?;
@@ -320,6 +325,7 @@ impl Net {
             instance: random::number()?,
             endpoint,
             timing,
+            protocol,
             banned,
             events: events.clone(),
             link_events: link_event_sender,

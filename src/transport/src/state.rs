@@ -11,6 +11,7 @@ use super::{JoinService, NetEvent, Refusal, Timing, dial, quic_config, recv};
 use crate::join_rate_limit::JoinRateLimiter;
 use peer_identity::Identity;
 use peer_model::ids::NodeId;
+use peer_model::wire::version::VersionRange;
 use peer_runtime::conn_limit::ConnectionLimiter;
 use peer_runtime::log_throttle::LogThrottle;
 use quinn::{Connection, Endpoint, VarInt};
@@ -45,6 +46,8 @@ pub struct NetState {
     pub endpoint: Endpoint,
     /// Timeouts and intervals.
     pub timing: Timing,
+    /// The protocol versions that this agent supports.
+    pub protocol: VersionRange,
     /// The nodes that were removed from the cluster.
     pub banned: BanList,
     /// The event queue to the agent.
@@ -129,6 +132,8 @@ pub struct NetStateParams {
     pub endpoint: Endpoint,
     /// Timeouts and intervals.
     pub timing: Timing,
+    /// The protocol versions that this agent supports.
+    pub protocol: VersionRange,
     /// The ban list, shared with the TLS verifiers.
     pub banned: BanList,
     /// The event queue to the agent.
@@ -147,6 +152,7 @@ impl NetState {
             instance: Instance::new(params.instance, 0),
             endpoint: params.endpoint,
             timing: params.timing,
+            protocol: params.protocol,
             banned: params.banned,
             events: params.events,
             join: params.join,

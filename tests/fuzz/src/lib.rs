@@ -3,6 +3,7 @@
 
 extern crate libfuzzer_sys;
 
+use peer_model::wire::version::VersionRange;
 use peer_core::Core;
 use peer_core::io::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
 use peer_model::ids::{ClusterId, NodeId};
@@ -51,6 +52,7 @@ pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
         hostname: format!("n{number}"),
         addr: addr(number),
         agent_version: "0".to_owned(),
+        protocol: VersionRange::CURRENT,
         timing: Timing::default(),
         network: NetworkSupport::Available(NodeNetwork {
             public_key: [number as u8; 32],

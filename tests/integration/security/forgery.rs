@@ -54,6 +54,7 @@ impl Attacker {
             value: Some(value),
             stamp: Stamp { term, hlc, author: self.id() },
             seq: log.seq(self.records_written),
+            extension: None,
             lineage: Default::default(),
         }
     }
@@ -246,6 +247,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
         value: Some(Value::NodeDescription(forged_description.clone())),
         stamp: Stamp { term: Term::ZERO, hlc: next_timestamp(), author: id },
         seq: log.seq(number),
+        extension: None,
         lineage: Default::default(),
     };
     // Forge a record in the log of the node's current generation. The node is the only writer of

@@ -48,6 +48,7 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
         value: Some(Value::NodeSpec(NodeSpec::new(id))),
         stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(wall(), 0), author: id },
         seq: LogId { author: id, generation: 1 }.seq(1),
+        extension: None,
         lineage: Default::default(),
     };
     let bytes = codec::encode(&Message::Push { records: vec![record] });

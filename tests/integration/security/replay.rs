@@ -120,6 +120,7 @@ fn node_spec_record(node: NodeId, author: NodeId, number: u32, availability: Ava
         value: Some(Value::NodeSpec(NodeSpec { availability, ..NodeSpec::new(node) })),
         stamp: Stamp { term: Term::ZERO, hlc, author },
         seq: log.seq(number),
+        extension: None,
         lineage: Default::default(),
     }
 }

@@ -195,7 +195,7 @@ pub fn ban_of(node: NodeId) -> BTreeMap<NodeId, Vec<u8>> {
 /// Returns an encoded member's hello: the variant's index, an instance id and an uptime that
 /// exceeds that of every real node.
 pub fn hello() -> Vec<u8> {
-    codec::encode(&(0u32, 7u64, u64::MAX))
+    codec::encode(&(0u32, 7u64, u64::MAX, peer_model::wire::version::VersionRange::CURRENT))
 }
 
 /// A client that accepts any server certificate and presents any given certificate and ALPN

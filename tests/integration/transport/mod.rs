@@ -3,3 +3,4 @@
 mod conformance;
 mod join;
 mod links;
+mod versions;

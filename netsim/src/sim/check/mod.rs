@@ -19,6 +19,7 @@ pub mod mesh;
 mod network;
 mod rebalance;
 mod records;
+pub mod releases;
 mod rollout;
 mod survivors;
 pub mod tasks;
@@ -39,6 +40,7 @@ use peer_model::ids::NodeId;
 use peer_model::record::{Record, Term, Value};
 use rebalance::RebalanceChecker;
 use records::RecordChecker;
+use releases::ReleaseChecker;
 use rollout::BudgetChecker;
 use survivors::SurvivorChecker;
 use tasks::TaskChecker;
@@ -78,6 +80,8 @@ pub struct Checkers {
     pub survivors: SurvivorChecker,
     /// Checks the planned moves of rebalancings.
     pub rebalance: RebalanceChecker,
+    /// Checks the handling of the next release.
+    pub releases: ReleaseChecker,
     /// The change counter of each router when its table was last checked.
     checked_tables: Vec<u64>,
     tasks: TaskChecker,
@@ -103,6 +107,7 @@ impl Checkers {
             volumes: VolumeChecker::default(),
             survivors: SurvivorChecker::default(),
             rebalance: RebalanceChecker::new(timing.rebalance_delay),
+            releases: ReleaseChecker::default(),
             checked_tables: vec![0; nodes],
             tasks: TaskChecker::new(nodes),
             progress: vec![Progress::default(); nodes],
@@ -122,6 +127,7 @@ impl Checkers {
     pub fn after_start(&mut self, ctx: &mut Context, nodes: &mut Nodes, n: usize) {
         self.check_disk(ctx, nodes, n);
         records::check_loaded_records(ctx, nodes, n);
+        self.releases.check_start(ctx, &nodes[n]);
     }
 
     /// Forgets the in-memory history of a node whose process is about to end.
@@ -212,6 +218,7 @@ impl Checkers {
         for record in &new_records {
             self.records.record_write(ctx, nodes, record);
             self.history.record_write(record);
+            self.releases.check_record(ctx, &nodes[n], record);
             ctx.log_verbose(Some(n), || describe_write(nodes, record));
             match &record.value {
                 Some(Value::Task(task)) => self.budgets.record_cancelled_replacement(nodes, n, task),

@@ -91,8 +91,8 @@ pub struct RecordChecker {
     task_statuses: BTreeMap<TaskId, TaskStatus>,
     /// Writes that were acknowledged to an operator as committed.
     committed_writes: Vec<(Key, Hlc)>,
-    /// Removals of nodes that were accepted as pending, each with the accepting node.
-    pending_removals: Vec<(NodeId, (Key, Hlc))>,
+    /// Writes that need no order and were accepted as pending, each with the accepting node.
+    pending_unordered: Vec<(NodeId, (Key, Hlc))>,
     /// The voter sets that leaders have used, each with the last time at which one did.
     leader_voters: Vec<(VoterSet, u64)>,
 }
@@ -111,7 +111,7 @@ impl RecordChecker {
             tombstones: Tombstones::default(),
             task_statuses: BTreeMap::new(),
             committed_writes: Vec::new(),
-            pending_removals: Vec::new(),
+            pending_unordered: Vec::new(),
             leader_voters: Vec::new(),
         }
     }
@@ -275,7 +275,11 @@ impl RecordChecker {
             }
             Some(touched) => {
                 for key in touched.iter().filter_map(|key| peer_core::inspect::key_on_disk(key)) {
-                    let key_violation = match image.record(&key) {
+                    let stored = image.record(&key);
+                    if stored.is_none() && matches!(key, Key::Unknown(_)) {
+                        ctx.coverage.hit("the tombstone of an unknown record was collected");
+                    }
+                    let key_violation = match stored {
                         Some(r) => durable.observe_record(&r, |old| tombstones.is_released(old, &r)),
                         None => durable.check_missing_key(&key, tombstones.last(&key, id), &may_collect),
                     };
@@ -332,21 +336,21 @@ impl RecordChecker {
         self.committed_writes.push((key.clone(), index));
     }
 
-    /// Checks S3 for the removal of a node that node `n` accepted without a quorum. It must be on
-    /// that node's disk, from where it replicates later.
-    pub fn check_pending_removal(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, key: Key, index: Hlc) {
+    /// Checks S3 for a write that needs no order, such as the removal of a node, that node `n`
+    /// accepted without a quorum. It must be on that node's disk, from where it replicates later.
+    pub fn check_pending_unordered(&mut self, ctx: &mut Context, nodes: &Nodes, n: usize, key: Key, index: Hlc) {
         let stored = nodes[n].disk.image().record(&key);
         if !covers(stored.as_ref().map(version_of), index) {
             ctx.report_violation("S3", || format!("n{n} accepted {key:?} as pending, but it is not on its disk"));
         }
-        self.pending_removals.push((nodes[n].id, (key, index)));
+        self.pending_unordered.push((nodes[n].id, (key, index)));
     }
 
     /// Describes an acknowledged write for which a running node has neither that version nor a
     /// later one.
     pub fn find_lost_write(&self, nodes: &Nodes) -> Option<String> {
         for (n, core) in nodes.running_cores() {
-            let pending = self.pending_removals.iter().filter(|(id, _)| nodes.is_intact(*id)).map(|(_, write)| write);
+            let pending = self.pending_unordered.iter().filter(|(id, _)| nodes.is_intact(*id)).map(|(_, write)| write);
             for (key, index) in self.committed_writes.iter().chain(pending) {
                 let stored = core.inspect().store().record(key);
                 let removed = self.tombstones.last(key, nodes[n].id);

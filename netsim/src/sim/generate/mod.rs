@@ -6,6 +6,7 @@
 
 mod networks;
 mod placement;
+mod releases;
 
 use super::plan::*;
 use crate::rng::Rng;
@@ -142,6 +143,7 @@ pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
     }
     placement::add_volume_faults(&mut plan, profile);
     placement::add_quorum_loss(&mut plan, profile);
+    releases::add_mixed_releases(&mut plan, profile);
     plan.faults.sort_by_key(|fault| fault.at_ms);
     plan
 }

@@ -14,6 +14,7 @@ use peer_model::node::Availability;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::codec;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
+use peer_model::wire::version::VersionRange;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -67,6 +68,7 @@ pub(super) fn boot_config(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
         hostname: format!("n{n}"),
         addr: addr(n),
         agent_version: "sim".to_owned(),
+        protocol: VersionRange::CURRENT,
         timing: Timing::default(),
         network: peer_model::network::NetworkSupport::Unavailable(String::new()),
         durable: BTreeMap::new(),

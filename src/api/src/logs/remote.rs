@@ -112,3 +112,35 @@ async fn read_frame(recv: &mut peer_transport::RecvStream, max: usize) -> io::Re
     AsyncReadExt::read_exact(recv, &mut bytes).await?;
     Ok(bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logs::LogLine;
+    use peer_model::ids::TaskId;
+
+    #[test]
+    fn log_messages_match_golden_bytes() {
+        let task = TaskId::from_u128(0x0102);
+        let request = LogRequest {
+            tasks: vec![task],
+            follow: true,
+            stdout: false,
+            stderr: false,
+            since_ns: 1_001,
+            until_ns: 1_002,
+            tail: Some(1_003),
+        };
+        let items = [
+            ("Line", LogItem::Line(LogLine { task, stderr: true, at_ns: 1_004, text: vec![b'a', 255] })),
+            ("Error", LogItem::Error { task, reason: "no container".into() }),
+        ];
+        peer_golden::check("log-stream.txt", |golden| {
+            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
+            golden.value("LogRequest-follow", &request);
+            // One sample cannot distinguish the order of three flags.
+            golden.value("LogRequest-stdout", &LogRequest { follow: false, stdout: true, ..request });
+            golden.variants("LogItem", &items);
+        });
+    }
+}

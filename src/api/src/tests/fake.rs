@@ -137,6 +137,7 @@ impl FakeAgent {
             | Request::CreateIngress { .. }
             | Request::RemoveIngress
             | Request::Leave
+            | Request::WriteUnknown { .. }
             | Request::Recover
             | Request::Stop => accept(String::new(), Hlc(0)),
         }

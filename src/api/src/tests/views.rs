@@ -17,6 +17,7 @@ use peer_model::spec::{
 };
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::WallTime;
+use peer_model::wire::version::VersionRange;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -41,6 +42,7 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         nano_cpus: 2_000_000_000,
         memory_bytes: 8 << 30,
         agent_version: "0.1.0".to_owned(),
+        protocol: VersionRange::CURRENT,
         engine_version: "28.2.2".to_owned(),
         engine_labels: BTreeMap::new(),
         engine: EngineState::Ready,
@@ -261,6 +263,7 @@ pub fn snapshot() -> Snapshot {
         rebalance_policy: Default::default(),
         records: 17,
         tombstones: 0,
+        unknown_records: 0,
         disk_error: None,
         conflicts: Vec::new(),
         rejected_records: 0,

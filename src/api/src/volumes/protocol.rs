@@ -249,6 +249,7 @@ pub(super) fn unexpected_frame() -> VolumeError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use peer_engine::volumes::{CopyState, VolumeUser};
 
     /// Sends the data "abc" and then `rest`, and returns what follows the data.
     async fn receive(rest: impl AsyncFnOnce(&mut FrameWriter)) -> Result<ArchiveItem, VolumeError> {
@@ -283,5 +284,55 @@ mod tests {
     async fn oversized_frame_is_rejected_before_its_data() {
         let result = receive(async |writer| writer.0.write_all(&[DATA_TAG, 255, 255, 255, 255]).await.unwrap()).await;
         assert!(matches!(result, Err(error) if error.to_string().contains("more than the")));
+    }
+
+    #[tokio::test]
+    async fn volume_messages_match_golden_bytes() {
+        let settings = VolumeSettings {
+            driver: "local".into(),
+            options: [("type".into(), "tmpfs".into())].into(),
+            labels: [("tier".into(), "back".into())].into(),
+        };
+        let source =
+            Endpoint { node: NodeId::from_u128(0x0102), addr: "192.0.2.1:7001".parse().unwrap(), host: "node1".into() };
+        let write = WriteRequest {
+            name: "data".into(),
+            settings: settings.clone(),
+            source: Some(source),
+            replace: true,
+            hold: Some(Hlc(1_001)),
+        };
+        let requests = [
+            ("List", Request::List),
+            ("Find", Request::Find("data".into())),
+            ("Read", Request::Read { name: "data".into(), hold: Some(Hlc(1_002)) }),
+            ("Write", Request::Write(write)),
+            ("Commit", Request::Commit("data".into())),
+        ];
+        let user = VolumeUser { container: "web.1".into(), is_running: true, service: Some("web".into()) };
+        let volume = LocalVolume { name: "data".into(), settings, copy: Some(CopyState::Unused), users: vec![user] };
+        let messages = [
+            ("Request", Message::Request(Box::new(Request::Find("data".into())))),
+            ("Volumes", Message::Volumes(vec![volume])),
+            ("Progress", Message::Progress(1_003)),
+            ("End", Message::End(Checksum { bytes: 1_004, sha256: "ba7816bf".into() })),
+            ("Failed", Message::Failed("disk full".into())),
+        ];
+
+        let (sender, mut receiver) = tokio::io::duplex(1024);
+        let mut writer = FrameWriter(Box::new(sender));
+        writer.send(Frame::Data(Bytes::from_static(b"abc"))).await.unwrap();
+        writer.send(Frame::Message(Message::Progress(3))).await.unwrap();
+        drop(writer);
+        let mut frames = Vec::new();
+        receiver.read_to_end(&mut frames).await.unwrap();
+
+        peer_golden::check("volume-stream.txt", |golden| {
+            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
+            golden.bytes("frames", &frames);
+            golden.variants("Request", &requests);
+            golden.variants("Message", &messages);
+            golden.variants("CopyState", &[("Incomplete", CopyState::Incomplete), ("Unused", CopyState::Unused)]);
+        });
     }
 }

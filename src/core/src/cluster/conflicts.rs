@@ -98,6 +98,7 @@ pub fn describe(record: &Record, store: &Store) -> String {
             )
         }
         (Key::RebalancePolicy, _) => "the rebalancing policy".to_owned(),
+        (Key::Unknown(_), _) => "an object of a later release".to_owned(),
         _ => "the cluster".to_owned(),
     }
 }

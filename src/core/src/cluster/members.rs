@@ -183,7 +183,7 @@ impl Members {
         }
         let value = Some(Value::NodeSpec(NodeSpec { removed: true, ..NodeSpec::new(node) }));
         let stamp = Stamp { term: Term::ZERO, hlc: Hlc(0), author: self.me };
-        codec::encode(&Record { key, value, stamp, seq: 0, lineage: Lineage::default() })
+        codec::encode(&Record { key, value, stamp, seq: 0, extension: None, lineage: Lineage::default() })
     }
 
     /// Records that a member has stored the removal record that this node also has.

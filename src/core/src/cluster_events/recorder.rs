@@ -152,7 +152,7 @@ impl EventRecorder {
                     Vec::new()
                 }
                 Key::Subnet(_) | Key::VirtualIps(_) | Key::NodeBlocks(_) | Key::Attachments(_) => Vec::new(),
-                Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy => Vec::new(),
+                Key::Volume(_) | Key::Rebalance(_) | Key::RebalancePolicy | Key::Unknown(_) => Vec::new(),
                 Key::SwarmSettings | Key::NodeName(_) | Key::IngressNetwork | Key::RemovedNodes(_) => Vec::new(),
             };
             if is_new {

@@ -124,6 +124,7 @@ impl Planner {
             | Key::RebalancePolicy
             | Key::SwarmSettings
             | Key::RemovedNodes(_)
+            | Key::Unknown(_)
             | Key::NodeName(_) => return,
         }
         self.schedule();

@@ -34,6 +34,7 @@ impl LocalDescription {
             nano_cpus: 0,
             memory_bytes: 0,
             agent_version: boot.agent_version.clone(),
+            protocol: boot.protocol,
             engine_version: String::new(),
             engine_labels: BTreeMap::new(),
             engine: EngineState::Unknown,

@@ -660,6 +660,7 @@ impl<'a> Query<'a> {
             rebalance_policy: self.cluster.store.rebalance_policy(),
             records: self.cluster.store.len() - self.cluster.store.tombstone_count(),
             tombstones: self.cluster.store.tombstone_count(),
+            unknown_records: self.cluster.store.unknown_count(),
             disk_error: self.outbox.disk_error().map(str::to_owned),
             conflicts: self.cluster.conflicts.messages(self.now.mono),
             rejected_records: self.cluster.store.rejected_count(),

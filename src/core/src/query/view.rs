@@ -259,6 +259,8 @@ pub struct ClusterView {
     pub records: usize,
     /// The number of tombstones in the local store.
     pub tombstones: usize,
+    /// The number of records whose kind a later release has introduced.
+    pub unknown_records: usize,
     /// The error message while disk writes are failing.
     pub disk_error: Option<String>,
     /// A message for each recent pending write of this node that lost to another write.

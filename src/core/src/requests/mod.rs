@@ -24,7 +24,7 @@ use crate::cluster::ClusterState;
 use crate::io::{Request, RequestError};
 use crate::outbox::Outbox;
 use peer_model::object::ObjectKind;
-use peer_model::record::Key;
+use peer_model::record::{Key, Value};
 use peer_model::time::Now;
 use services::ServiceValidator;
 use write::ValidatedWrite;
@@ -94,10 +94,19 @@ pub fn validate(
         Request::UpdateVolumes { volumes, change } => placement::update_volumes(volumes, change, cluster)?,
         Request::Rebalance { id, moves } => placement::rebalance(id, moves, cluster)?,
         Request::SetRebalancePolicy(policy) => placement::set_rebalance_policy(policy, cluster),
+        Request::WriteUnknown { key, value } => {
+            let key = Key::Unknown(Box::new(key));
+            ValidatedWrite::new(key.kind(), key.clone(), vec![(key, value.map(Box::new).map(Value::Unknown))])
+        }
         Request::Recover => nodes::recover(cluster)?,
         Request::Stop => ValidatedWrite::action(cluster.me(), Key::NodeDescription(cluster.me()), Action::Stop),
     };
     write.check_size()?;
+    write
+        .changes
+        .iter()
+        .filter_map(|(_, value)| value.as_ref())
+        .try_for_each(|v| nodes::require(v.feature(), cluster))?;
     if !write.changes.iter().all(|(key, _)| cluster.store.can_propose(key)) {
         return Err(RequestError::OutOfSequence);
     }

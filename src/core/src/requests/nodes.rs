@@ -7,6 +7,7 @@ use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::record::{ClusterSettings, Hlc, Key, SwarmSettings, Value};
+use peer_model::wire::version::{Feature, VersionRange};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Validates a change of a node's availability or labels.
@@ -137,4 +138,22 @@ pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
     let others = cluster.members.reachable().take(size - 1);
     let voters: BTreeSet<NodeId> = others.chain([cluster.me()]).collect();
     Ok(ValidatedWrite::action(cluster.id, Key::VoterSet, Action::Recover(voters)))
+}
+
+/// Checks that every member supports `feature`. This includes members that are down, because they
+/// may return, and members whose description has not arrived.
+pub fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestError> {
+    if feature.since <= VersionRange::CURRENT.min {
+        // A node with a lower version cannot connect.
+        return Ok(());
+    }
+    let others = cluster.members.others().map(|member| member.node);
+    let members: BTreeSet<NodeId> = others.chain(cluster.store.nodes()).collect();
+    let is_outdated = |node: &NodeId| {
+        !cluster.members.is_removed(*node)
+            && cluster.store.description(*node).is_none_or(|description| description.protocol.max < feature.since)
+    };
+    let mut nodes: Vec<String> = members.into_iter().filter(is_outdated).map(|n| cluster.store.hostname(n)).collect();
+    nodes.sort_unstable();
+    if nodes.is_empty() { Ok(()) } else { Err(RequestError::UpgradeRequired { feature, nodes }) }
 }

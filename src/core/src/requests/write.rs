@@ -6,7 +6,6 @@ use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::record::{Hlc, Key, Value};
 use peer_model::time::Now;
-use peer_model::wire::codec;
 use peer_store::Store;
 use std::collections::BTreeSet;
 
@@ -74,7 +73,7 @@ impl ValidatedWrite {
 
     /// Checks that no record exceeds the size limit.
     pub fn check_size(&self) -> Result<(), RequestError> {
-        let sizes = self.changes.iter().filter_map(|(_, value)| value.as_ref()).map(|value| codec::encode(value).len());
+        let sizes = self.changes.iter().filter_map(|(_, value)| value.as_ref()).map(|value| value.to_raw().bytes.len());
         match sizes.max() {
             Some(bytes) if bytes > limits::MAX_RECORD_BYTES => Err(RequestError::RecordTooLarge { bytes }),
             _ => Ok(()),

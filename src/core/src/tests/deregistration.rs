@@ -41,7 +41,7 @@ fn requests_share_one_confirmation_after_records_and_routes_are_applied() {
     let stamp = Stamp { term: Term::ZERO, hlc: node.core.cluster.store.next_timestamp(now), author: OTHER };
     let record = |number: u32| {
         let key = Key::TaskStatus(TaskId::from_u128(number.into()));
-        Record { key, value: None, stamp, seq: LOG.seq(number), lineage: Default::default() }
+        Record { key, value: None, stamp, seq: LOG.seq(number), extension: None, lineage: Default::default() }
     };
     assert_eq!(node.core.cluster.store.handle_push(OTHER, (1..=60).map(record).collect(), now).len(), 60);
     assert!(confirmations(&mut node, Event::Wake).is_empty(), "the data planes have applied nothing");

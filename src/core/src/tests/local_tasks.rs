@@ -37,7 +37,8 @@ fn deleted_status_of_local_task_is_written_again() {
         let stamp = peer_model::record::Stamp { term: Term::ZERO, hlc, author: other };
         let seq = peer_model::record::LogId { author: other, generation: 1 }.seq(1);
         let key = Key::TaskStatus(status.task);
-        let cleared = peer_model::record::Record { key, value: None, stamp, seq, lineage: Default::default() };
+        let cleared =
+            peer_model::record::Record { key, value: None, stamp, seq, extension: None, lineage: Default::default() };
         let now = node.now();
         assert_eq!(node.core.cluster.store.handle_push(other, vec![cleared], now).len(), 1, "the record is accepted");
         assert_eq!(node.core.cluster.store.status(status.task), None);

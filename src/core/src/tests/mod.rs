@@ -26,6 +26,7 @@ use peer_model::service::Service;
 use peer_model::spec;
 use peer_model::task::TaskPhase;
 use peer_model::time::WallTime;
+use peer_model::wire::version::VersionRange;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +92,7 @@ impl SingleNode {
             hostname: "one".into(),
             addr: "10.0.0.1:7373".parse().unwrap(),
             agent_version: "0".into(),
+            protocol: VersionRange::CURRENT,
             timing: Timing::default(),
             network: NetworkSupport::Available(NodeNetwork {
                 public_key: [1; 32],

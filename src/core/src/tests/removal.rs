@@ -10,7 +10,14 @@ const OTHER: NodeId = NodeId::from_u128(2);
 fn spec_record(node: NodeId, removed: bool) -> Vec<u8> {
     let value = Some(Value::NodeSpec(NodeSpec { removed, ..NodeSpec::new(node) }));
     let stamp = Stamp { term: Term::ZERO, hlc: Hlc(1), author: OTHER };
-    codec::encode(&Record { key: Key::NodeSpec(node), value, stamp, seq: 9, lineage: Default::default() })
+    codec::encode(&Record {
+        key: Key::NodeSpec(node),
+        value,
+        stamp,
+        seq: 9,
+        extension: None,
+        lineage: Default::default(),
+    })
 }
 
 fn removal_from(from: NodeId) -> Event {

@@ -49,6 +49,11 @@ pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
     );
     scrape.gauge("records", "Replicated records stored on this node, excluding tombstones", cluster.records);
     scrape.gauge("tombstones", "Records of deletions that this node has not collected yet", cluster.tombstones);
+    scrape.gauge(
+        "unknown_records",
+        "Records of a later release that this node stores but cannot read",
+        cluster.unknown_records,
+    );
     scrape.counter("records_refused", "Records from other nodes that this node rejected", cluster.rejected_records);
     scrape.gauge("disk_failing", "1 while the agent's disk writes fail", u64::from(cluster.disk_error.is_some()));
 

@@ -55,7 +55,7 @@ pub(super) async fn serve(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_stats::PeerReachability;
+    use crate::node_stats::{PeerReachability, Usage, Utilization};
 
     #[test]
     fn largest_messages_fit_size_limits() {
@@ -72,5 +72,26 @@ mod tests {
         for request in [StatsRequest::Usage, StatsRequest::Network] {
             assert!(codec::encode(&request).len() <= MAX_REQUEST_BYTES);
         }
+    }
+
+    #[test]
+    fn stats_messages_match_golden_bytes() {
+        let usage = Usage {
+            cpu: Some(Utilization { used: 1_001, total: 1_002 }),
+            memory: Some(Utilization { used: 1_003, total: 1_004 }),
+        };
+        let peer = PeerReachability {
+            node: NodeId::from_u128(0x0102),
+            last_seen: Some(Duration::new(1, 2_000)),
+            unresponsive: true,
+            suspicion_timeout: Some(Duration::new(3, 4_000)),
+            round_trip: Some(Duration::new(5, 6_000)),
+        };
+        let responses = [("Usage", StatsResponse::Usage(usage)), ("Network", StatsResponse::Network(vec![peer]))];
+        peer_golden::check("stats-stream.txt", |golden| {
+            golden.bytes("STREAM_KIND", &[STREAM_KIND]);
+            golden.variants("StatsRequest", &[("Usage", StatsRequest::Usage), ("Network", StatsRequest::Network)]);
+            golden.variants("StatsResponse", &responses);
+        });
     }
 }

@@ -6,9 +6,10 @@
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Format byte, the first byte of every encoded value.
-const FORMAT_BINCODE2: u8 = 0xb2;
-/// Version of the encoded types. Increase it when older nodes could misread the new encoding.
-pub const VERSION: u8 = 3;
+pub(super) const FORMAT_BINCODE2: u8 = 0xb2;
+/// Version of the codec. It is part of the disk keys and does not change when a type is added. See
+/// [`super::version`] for the version of the protocol.
+pub const VERSION: u8 = 4;
 /// Initial buffer size. Most encoded values fit in it.
 const INITIAL_BUFFER_BYTES: usize = 192;
 
@@ -25,7 +26,7 @@ pub enum CodecError {
     #[error("unknown format (first byte {0:#04x})")]
     Format(u8),
     /// The version byte has this unsupported value.
-    #[error("version {0}, but this build reads only version {VERSION}: upgrade peer on this node")]
+    #[error("version {0}, but this build reads only version {VERSION}: the data is from an incompatible build of peer")]
     Version(u8),
     /// bincode could not decode the body.
     #[error("malformed: {0}")]
@@ -70,7 +71,17 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecE
     if *version != VERSION {
         return Err(CodecError::Version(*version));
     }
-    let (value, rest) = decode_headerless(body)?;
+    decode_nested(body)
+}
+
+/// Encodes `value` without the header, for data nested in a value that has one.
+pub fn encode_nested<T: Serialize>(value: &T) -> Vec<u8> {
+    encode_with_header([], value)
+}
+
+/// Decodes a value that [`encode_nested`] produced. The value must fill `bytes`.
+pub fn decode_nested<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    let (value, rest) = decode_headerless(bytes)?;
     if !rest.is_empty() {
         return Err(CodecError::Trailing(rest.len()));
     }
@@ -122,16 +133,10 @@ mod tests {
         assert_eq!(decode::<u32>(&long, 100), Err(CodecError::Trailing(1)));
     }
 
-    /// A change of these bytes requires a new [`VERSION`].
     #[test]
-    fn encoding_matches_golden_bytes() {
-        let id = |n: u128| crate::ids::NodeId::from_u128(n);
-        let request = Message::RoutesAppliedRequest { author: id(0x0102), seq: 300 };
-        assert_eq!(encode(&request), [&[0xb2, VERSION, 4][..], &[0; 14], &[1, 2, 251, 0x2c, 1]].concat());
-        let compare = Message::CompareHash { hash: 0x0102_0304_0506_0708 };
-        assert_eq!(encode(&compare), [0xb2, VERSION, 7, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
-        let buckets = Message::MemberHashes { buckets: vec![1, 250, 251, 65_536] };
-        assert_eq!(encode(&buckets), [0xb2, VERSION, 13, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
+    fn primitives_match_golden_bytes() {
+        assert_eq!(encode(&0x0102_0304_0506_0708u64), [0xb2, VERSION, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(encode(&vec![1u32, 250, 251, 65_536]), [0xb2, VERSION, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
         let mixed = (Some("é"), -3i64, true, None::<u8>, i64::MIN);
         let min = [253, 255, 255, 255, 255, 255, 255, 255, 255];
         assert_eq!(encode(&mixed), [&[0xb2, VERSION, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat());

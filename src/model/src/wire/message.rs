@@ -3,6 +3,7 @@
 //! The receiver identifies the sender by the connection's certificate, never by the content of a
 //! message.
 
+use super::codec;
 use crate::ids::{NodeId, TaskId};
 use crate::lineage::Lineage;
 use crate::record::{Key, LogId, Record, Stamp, Term};
@@ -31,7 +32,7 @@ pub enum Scope {
 }
 
 /// A message from one member to another. The encoding uses the variant's position, so new variants
-/// must be added at the end.
+/// must be added at the end, and existing ones never change. An agent ignores unknown variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
     /// A packet of foca, the library that implements the SWIM membership protocol.
@@ -239,6 +240,12 @@ pub fn traffic_category(bytes: &[u8]) -> &'static str {
         Some(6 | 17 | 18 | 21 | 22) => "lease",
         _ => "other",
     }
+}
+
+/// Returns true if `bytes` is a message of a later protocol version. It reads only the header and
+/// the variant tag.
+pub fn is_from_later_version(bytes: &[u8]) -> bool {
+    matches!(bytes, [codec::FORMAT_BINCODE2, codec::VERSION, _, ..]) && traffic_category(bytes) == "other"
 }
 
 /// One entry of the member table.

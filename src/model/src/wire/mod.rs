@@ -1,7 +1,9 @@
 //! Messages between nodes, and the codec for the network and the disk.
 //!
-//! All encoded data starts with a format byte and a version byte. Decoding rejects an unknown
-//! format or version with a specific error.
+//! Agents of different releases form one cluster, so existing encodings never change. The book's
+//! page on formats describes how to extend them.
 
 pub mod codec;
+pub mod envelope;
 pub mod message;
+pub mod version;

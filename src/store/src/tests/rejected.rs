@@ -173,6 +173,7 @@ fn foreign_status_is_rejected_and_node_removal_is_final() {
         value: Some(Value::NodeSpec(readded)),
         stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, 7), author: node(1) },
         seq: 2,
+        extension: None,
         lineage: Default::default(),
     };
     let status = Record {
@@ -180,6 +181,7 @@ fn foreign_status_is_rejected_and_node_removal_is_final() {
         value: Some(Value::TaskStatus(TaskStatus::new(TaskId::from_u128(1), node(2), now.wall))),
         stamp: Stamp { term: Term::ZERO, hlc: Hlc::new(now.wall, 8), author: node(1) },
         seq: 3,
+        extension: None,
         lineage: Default::default(),
     };
     let store = cluster.stores.get_mut(&node(2)).unwrap();

@@ -1,0 +1,257 @@
+//! Golden bytes of the records, which are the same on the network and on the disk.
+
+use super::{NODE, OTHER_NODE, OTHER_TASK, STAMP, TASK, hlc, id, lineage, voter_set, wall};
+use peer_model::ids::{ObjectId, PublicId, ServiceId};
+use peer_model::lineage::{Lineage, WriteId};
+use peer_model::network::{
+    Attachments, NetworkSettings, NetworkSupport, NodeBlocks, NodeNetwork, StandaloneContainer, Subnet, VirtualIps,
+};
+use peer_model::node::{Availability, EngineState, NodeDescription, NodeSpec};
+use peer_model::object::{Object, ObjectKind};
+use peer_model::rebalance::{Rebalance, RebalancePolicy};
+use peer_model::record::{ClusterSettings, Key, Record, RevisionId, SwarmSettings, Value};
+use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::service::{Revision, Service};
+use peer_model::spec::{Protocol, PublishMode, PublishedPort};
+use peer_model::task::{DesiredState, PastAttempt, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::volume::{HoldPurpose, VolumeBinding, VolumeHold};
+use peer_model::wire::envelope::{KINDS, RawKey, RawValue};
+use peer_model::wire::version::VersionRange;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+const SERVICE: ServiceId = ServiceId::from_u128(id(0xc1));
+const NETWORK: ObjectId = ObjectId::from_u128(id(0xd1));
+const CONFIG: ObjectId = ObjectId::from_u128(id(0xd2));
+
+/// Returns a record without a lineage.
+pub fn record(key: Key, value: Option<Value>) -> Record {
+    Record { key, value, extension: None, stamp: STAMP, seq: 0x0102_0304_0000_0005, lineage: Lineage::default() }
+}
+
+fn revision(offset_ms: u64) -> RevisionId {
+    RevisionId { hlc: hlc(offset_ms), author: OTHER_NODE }
+}
+
+fn labels() -> BTreeMap<String, String> {
+    [("tier".into(), "front".into()), ("zone".into(), "é".into())].into()
+}
+
+fn ip(host: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 1, 2, host)
+}
+
+fn object(kind: ObjectKind, id: ObjectId) -> Object {
+    Object {
+        id,
+        kind,
+        name: "object".into(),
+        labels: labels(),
+        spec_json: r#"{"Name":"object"}"#.into(),
+        data: vec![0, 1, 255],
+        created: wall(10),
+        updated: wall(11),
+    }
+}
+
+fn cluster_samples() -> Vec<(Key, Value)> {
+    let cluster = ClusterSettings { created: wall(20), join_secret: "join-secret".into() };
+    let swarm = SwarmSettings { spec_json: r#"{"Name":"default"}"#.into(), data_path_port: 4_790 };
+    let hold = VolumeHold { node: OTHER_NODE, boot_id: 3_001, purpose: HoldPurpose::Import };
+    let volume = VolumeBinding { name: "data".into(), node: NODE, hold: Some(hold), is_automatic: true };
+    vec![
+        (Key::Cluster, Value::Cluster(cluster)),
+        (Key::VoterSet, Value::VoterSet(voter_set())),
+        (Key::SwarmSettings, Value::SwarmSettings(swarm)),
+        (Key::TaskHistoryLimit, Value::TaskHistoryLimit(3_002)),
+        (Key::MetricsSalt, Value::MetricsSalt("salt".into())),
+        (Key::RebalancePolicy, Value::RebalancePolicy(RebalancePolicy::Even)),
+        (Key::Object(ObjectKind::Config, CONFIG), Value::Object(object(ObjectKind::Config, CONFIG))),
+        (Key::Volume("data".into()), Value::Volume(volume)),
+    ]
+}
+
+fn node_samples() -> Vec<(Key, Value)> {
+    let description = NodeDescription {
+        id: NODE,
+        hostname: "node1".into(),
+        addr: "192.0.2.1:7001".parse().unwrap(),
+        os: "linux".into(),
+        arch: "x86_64".into(),
+        nano_cpus: 4_000_000_000,
+        memory_bytes: 8_000_000_000,
+        agent_version: "1.2.3".into(),
+        protocol: VersionRange { min: 2, max: 300 },
+        engine_version: "28.0.1".into(),
+        engine_labels: labels(),
+        engine: EngineState::Unreachable("timed out".into()),
+        boot_id: 3_003,
+        joined: wall(30),
+        blocked_ports: [(8_080, "in use".into())].into(),
+        network: NetworkSupport::Available(NodeNetwork {
+            public_key: std::array::from_fn(|index| 224 + index as u8),
+            accepts_ingress: true,
+            routes: vec!["192.0.2.0/24".parse().unwrap()],
+        }),
+    };
+    let spec = NodeSpec { id: NODE, availability: Availability::Drain, labels: labels(), removed: true };
+    let removal = WriteId { hlc: hlc(31), author: NODE };
+    vec![
+        (Key::NodeDescription(NODE), Value::NodeDescription(description)),
+        (Key::NodeSpec(NODE), Value::NodeSpec(spec)),
+        (Key::NodeName(NODE), Value::NodeName("alias".into())),
+        (Key::RemovedNodes(removal), Value::RemovedNodes([OTHER_NODE].into())),
+    ]
+}
+
+fn service_samples() -> Vec<(Key, Value)> {
+    let service = Service {
+        id: SERVICE,
+        name: "web".into(),
+        created: wall(40),
+        updated: wall(41),
+        current: revision(44),
+        previous: Some(revision(43)),
+        before_last_write: Some(revision(42)),
+        rolled_back: true,
+        ports: vec![PublishedPort {
+            name: "dns".into(),
+            protocol: Protocol::Sctp,
+            target: 53,
+            published: 5_353,
+            mode: PublishMode::Host,
+        }],
+    };
+    let current = Revision {
+        service: SERVICE,
+        service_public_id: PublicId::from_u128(id(0xc2)),
+        id: revision(44),
+        spec_json: r#"{"Name":"web"}"#.into(),
+        registry_auth: Some("credentials".into()),
+        created: wall(45),
+    };
+    let rollout = Rollout {
+        service: SERVICE,
+        from: Some(revision(43)),
+        to: revision(44),
+        state: RolloutState::RollbackPaused,
+        started: wall(46),
+        completed: Some(wall(47)),
+        message: "paused".into(),
+        total: 3_004,
+        failed: [TASK, OTHER_TASK].into(),
+    };
+    let rebalance = Rebalance { service: SERVICE, moves: [(TASK, NODE)].into(), is_automatic: true };
+    vec![
+        (Key::Service(SERVICE), Value::Service(service)),
+        (Key::Revision(SERVICE, revision(44)), Value::Revision(current)),
+        (Key::Rollout(SERVICE), Value::Rollout(rollout)),
+        (Key::Rebalance(SERVICE), Value::Rebalance(rebalance)),
+    ]
+}
+
+fn task_samples() -> Vec<(Key, Value)> {
+    let task = Task {
+        id: TASK,
+        service: SERVICE,
+        slot: Slot::Replica(3_005),
+        node: Some(NODE),
+        revision: revision(44),
+        desired: DesiredState::Shutdown,
+        created: wall(50),
+        updated: wall(51),
+        replaces: Some(OTHER_TASK),
+        in_rollout: true,
+        is_provisional: false,
+        message: "replaced".into(),
+        addresses: [(NETWORK, ip(50))].into(),
+    };
+    let status = TaskStatus {
+        task: TASK,
+        node: NODE,
+        attempt: 3_007,
+        phase: TaskPhase::Failed,
+        since: wall(53),
+        message: "finished".into(),
+        error: "exit status".into(),
+        exit_code: Some(-137),
+        container_id: Some("second".into()),
+        pid: Some(3_008),
+        past_attempts: vec![PastAttempt {
+            attempt: 3_006,
+            phase: TaskPhase::Rejected,
+            since: wall(52),
+            error: "no such image".into(),
+            exit_code: Some(125),
+            container_id: Some("first".into()),
+        }],
+        retry_at: Some(wall(54)),
+        will_not_restart: true,
+        open_ports: Some([80, 443].into()),
+        closed_ports: [8_443].into(),
+        chosen_ports: vec![30_001, 30_000],
+    };
+    vec![(Key::Task(TASK), Value::Task(task)), (Key::TaskStatus(TASK), Value::TaskStatus(status))]
+}
+
+fn network_samples() -> Vec<(Key, Value)> {
+    let settings = NetworkSettings {
+        address_pools: vec!["10.1.0.0/16".parse().unwrap()],
+        subnet_prefix_len: 22,
+        encrypted: true,
+        direct_ports: false,
+    };
+    let subnet = Subnet {
+        network: NETWORK,
+        name: "back".into(),
+        network_created: wall(60),
+        prefix: "10.1.0.0/22".parse().unwrap(),
+        range: "10.1.2.0/24".parse().unwrap(),
+        gateway: ip(1),
+        router: ip(2),
+        reserved: [ip(3), ip(4)].into(),
+        internal: true,
+        attachable: false,
+    };
+    let virtual_ips = VirtualIps { service: SERVICE, addresses: [(NETWORK, ip(5))].into() };
+    let blocks = NodeBlocks { node: NODE, blocks: [(NETWORK, Some("10.1.2.32/27".parse().unwrap()))].into() };
+    let container = StandaloneContainer {
+        name: "debug".into(),
+        networks: [(NETWORK, (ip(33), vec!["shell".into()]))].into(),
+        forwards_dns: true,
+    };
+    let attachments = Attachments { networks: [NETWORK].into(), containers: vec![container] };
+    vec![
+        (Key::NetworkSettings, Value::NetworkSettings(settings)),
+        (Key::IngressNetwork, Value::IngressNetwork(Some(object(ObjectKind::Network, NETWORK)))),
+        (Key::Subnet(NETWORK), Value::Subnet(subnet)),
+        (Key::VirtualIps(SERVICE), Value::VirtualIps(virtual_ips)),
+        (Key::NodeBlocks(NODE), Value::NodeBlocks(blocks)),
+        (Key::Attachments(NODE), Value::Attachments(attachments)),
+    ]
+}
+
+#[test]
+fn every_record_kind_matches_golden_bytes() {
+    let samples = [cluster_samples(), node_samples(), service_samples(), task_samples(), network_samples()].concat();
+    peer_golden::check("records.txt", |golden| {
+        for (kind, name) in KINDS {
+            let sample = samples.iter().find(|(key, _)| key.kind() == *kind).cloned();
+            let (key, value) = sample.unwrap_or_else(|| panic!("the kind {name} has no sample: add one to this test"));
+            golden.value(name, &record(key, Some(value)));
+        }
+    });
+}
+
+#[test]
+fn every_form_of_envelope_matches_golden_bytes() {
+    let known = record(Key::TaskHistoryLimit, Some(Value::TaskHistoryLimit(3_009)));
+    let later_value = Box::new(RawValue { version: 60_000, bytes: vec![4, 5, 255] });
+    let unknown_key = Key::Unknown(Box::new(RawKey { kind: 255, bytes: vec![1, 2, 3] }));
+    peer_golden::check("envelopes.txt", |golden| {
+        golden.value("tombstone", &record(Key::Task(TASK), None));
+        golden.value("proposal", &Record { lineage: lineage(), ..known.clone() });
+        golden.value("extended-value", &Record { extension: Some(later_value.clone()), ..known });
+        golden.value("unknown-kind", &record(unknown_key, Some(Value::Unknown(later_value))));
+    });
+}

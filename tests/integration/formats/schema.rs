@@ -1,0 +1,84 @@
+//! Golden schema of every type that a message or a record contains.
+//!
+//! A sample covers only one variant of each nested enum. The schema has a line with the tag of
+//! every variant, and it also shows changes that keep a sample's bytes, such as `u32` to `u64`.
+//! Renaming a type or a field does not change the format, so its line may be edited.
+//!
+//! An id appears as `[F64; 2]`, because it passes its 16 bytes to serde as two floats.
+
+use peer_model::network::NetworkSupport;
+use peer_model::node::{Availability, EngineState};
+use peer_model::object::ObjectKind;
+use peer_model::rebalance::RebalancePolicy;
+use peer_model::record::Value;
+use peer_model::rollout::RolloutState;
+use peer_model::spec::{Protocol, PublishMode};
+use peer_model::task::{DesiredState, Slot, TaskPhase};
+use peer_model::volume::HoldPurpose;
+use peer_model::wire::message::{LeaseMessage, MemberState, Message, RecoveryState, Scope};
+use serde_reflection::{ContainerFormat, Format, Named, Registry, Tracer, TracerConfig, VariantFormat};
+use std::net::SocketAddr;
+
+fn trace() -> Registry {
+    let mut tracer = Tracer::new(TracerConfig::default());
+    macro_rules! trace_enums {
+        ($($name:ty),+) => { $(tracer.trace_simple_type::<$name>().unwrap();)+ };
+    }
+    // The tracer finds structs by itself, but it visits all variants only of the listed enums.
+    trace_enums!(SocketAddr, MemberState, RecoveryState, Scope, LeaseMessage, Message);
+    trace_enums!(Availability, EngineState, NetworkSupport, ObjectKind, RebalancePolicy, HoldPurpose);
+    trace_enums!(Protocol, PublishMode, RolloutState, DesiredState, Slot, TaskPhase, Value);
+    let mut registry = tracer.registry().expect("every enum must be listed in this function");
+    // The envelope encodes a kind instead of the tag of `Value`.
+    registry.remove("Value");
+    registry
+}
+
+fn describe(format: &Format) -> String {
+    match format {
+        Format::TypeName(name) => name.clone(),
+        Format::Option(inner) => format!("Option<{}>", describe(inner)),
+        Format::Seq(item) => format!("Seq<{}>", describe(item)),
+        Format::Map { key, value } => format!("Map<{}, {}>", describe(key), describe(value)),
+        Format::Tuple(items) => describe_tuple(items),
+        Format::TupleArray { content, size } => format!("[{}; {size}]", describe(content)),
+        primitive => format!("{primitive:?}"),
+    }
+}
+
+fn describe_tuple(items: &[Format]) -> String {
+    format!("({})", items.iter().map(describe).collect::<Vec<_>>().join(", "))
+}
+
+fn describe_fields(fields: &[Named<Format>]) -> String {
+    let fields: Vec<_> = fields.iter().map(|field| format!("{}: {}", field.name, describe(&field.value))).collect();
+    format!("{{ {} }}", fields.join(", "))
+}
+
+fn describe_variant(tag: u32, variant: &VariantFormat) -> String {
+    match variant {
+        VariantFormat::Unit | VariantFormat::Variable(_) => tag.to_string(),
+        VariantFormat::NewType(inner) => format!("{tag} ({})", describe(inner)),
+        VariantFormat::Tuple(items) => format!("{tag} {}", describe_tuple(items)),
+        VariantFormat::Struct(fields) => format!("{tag} {}", describe_fields(fields)),
+    }
+}
+
+#[test]
+fn every_nested_type_matches_golden_schema() {
+    peer_golden::check("schema.txt", |golden| {
+        for (name, container) in trace() {
+            match container {
+                ContainerFormat::UnitStruct => golden.text(&name, "()"),
+                ContainerFormat::NewTypeStruct(inner) => golden.text(&name, &describe_tuple(&[*inner])),
+                ContainerFormat::TupleStruct(items) => golden.text(&name, &describe_tuple(&items)),
+                ContainerFormat::Struct(fields) => golden.text(&name, &describe_fields(&fields)),
+                ContainerFormat::Enum(variants) => {
+                    for (tag, variant) in variants {
+                        golden.text(&format!("{name}::{}", variant.name), &describe_variant(tag, &variant.value));
+                    }
+                }
+            }
+        }
+    });
+}
