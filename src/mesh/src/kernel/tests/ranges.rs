@@ -88,7 +88,9 @@ fn range_skips_unreachable_replicas_and_is_reported_if_none_remains() {
     routes.ports.insert((Protocol::Tcp, FIRST), [unreachable.clone()].into());
     let mut agent = node.run(Node::start);
     agent.plane.as_ref().unwrap().apply(1, routes.clone().into());
-    let event = agent.runtime.block_on(agent.events.recv());
+    // The data plane may report its initial empty table first.
+    let mut events = std::iter::from_fn(|| agent.runtime.block_on(agent.events.recv()));
+    let event = events.find(|event| *event != MeshEvent::Applied { version: 0 });
     assert!(
         matches!(&event, Some(MeshEvent::PortsBlocked(ports)) if ports[&FIRST].contains("10000-20000/tcp")),
         "{event:?}"
