@@ -3,7 +3,6 @@
 
 extern crate libfuzzer_sys;
 
-use peer_model::wire::version::VersionRange;
 use peer_core::Core;
 use peer_core::io::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
 use peer_model::ids::{ClusterId, NodeId};
@@ -11,6 +10,7 @@ use peer_model::network::{NetworkSupport, NodeNetwork};
 use peer_model::node::Availability;
 use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::{MemberEntry, MemberState};
+use peer_model::wire::version::VersionRange;
 use peer_routing::{BackendAddress, RouteTable};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
