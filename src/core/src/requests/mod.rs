@@ -102,11 +102,9 @@ pub fn validate(
         Request::Stop => ValidatedWrite::action(cluster.me(), Key::NodeDescription(cluster.me()), Action::Stop),
     };
     write.check_size()?;
-    write
-        .changes
-        .iter()
-        .filter_map(|(_, value)| value.as_ref())
-        .try_for_each(|v| nodes::require(v.feature(), cluster))?;
+    // Removing a node needs no feature, because it is the remedy for a node that cannot be upgraded.
+    let gated = write.changes.iter().filter(|(key, value)| !key.is_final(value.as_ref()));
+    gated.filter_map(|(_, value)| value.as_ref()).try_for_each(|value| nodes::require(value.feature(), cluster))?;
     if !write.changes.iter().all(|(key, _)| cluster.store.can_propose(key)) {
         return Err(RequestError::OutOfSequence);
     }

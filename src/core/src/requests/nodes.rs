@@ -7,7 +7,7 @@ use peer_model::ids::NodeId;
 use peer_model::limits;
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::record::{ClusterSettings, Hlc, Key, SwarmSettings, Value};
-use peer_model::wire::version::{Feature, VersionRange};
+use peer_model::wire::version::Feature;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Validates a change of a node's availability or labels.
@@ -143,8 +143,7 @@ pub fn recover(cluster: &ClusterState) -> Result<ValidatedWrite, RequestError> {
 /// Checks that every member supports `feature`. This includes members that are down, because they
 /// may return, and members whose description has not arrived.
 pub fn require(feature: Feature, cluster: &ClusterState) -> Result<(), RequestError> {
-    if feature.since <= VersionRange::CURRENT.min {
-        // A node with a lower version cannot connect.
+    if feature.since <= Feature::BASE.since {
         return Ok(());
     }
     let others = cluster.members.others().map(|member| member.node);
