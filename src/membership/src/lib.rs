@@ -348,7 +348,7 @@ impl Membership {
         });
         entries.extend(unlisted);
         entries.truncate(MAX_MEMBERS);
-        // foca shuffles its list. Sort it, so that an unchanged table is not persisted again.
+        // foca's list has a random order. Sort it, so that an unchanged table is not persisted again.
         entries.get_mut(1..).unwrap_or_default().sort_by_key(|entry| entry.node);
         entries
     }

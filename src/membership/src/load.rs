@@ -7,7 +7,7 @@
 //! refute a suspicion instead.
 //!
 //! Newer samples displace older ones, so the slowdown ends a few probes after the load. A crash
-//! produces no sample, because a crashed member does not answer at all.
+//! causes no slowdown, because a crashed member does not answer at all.
 
 use super::{Config, Membership};
 use peer_model::ids::NodeId;
@@ -17,9 +17,11 @@ use std::time::Duration;
 
 /// The upper limit of the slowdown.
 const MAX_SLOWDOWN: u32 = 64;
-/// The number of samples that count. A probe produces two: its timer and its answer.
+/// The number of samples that count. A probe produces two: one when it starts and one when it is
+/// answered.
 const WINDOW: usize = 16;
-/// The upper limit of the factor for the interval between probes, which yield the samples.
+/// The upper limit of the slowdown of the probe interval. Probes must stay frequent enough to
+/// produce new samples before the old ones expire.
 const MAX_PROBE_SLOWDOWN: u32 = 16;
 /// A sample also expires at this age, because a node may send few probes or none.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(15);
