@@ -1,4 +1,4 @@
-//! Command line of the simulator, the model checker and the lab.
+//! Command line of the simulator and the model checker.
 
 #![allow(clippy::disallowed_types, reason = "the program reads plans and writes reports")]
 
@@ -212,8 +212,6 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Run real nodes on this machine and inject faults into them
-    Lab(netsim::lab::cli::Cli),
 }
 
 #[cfg(feature = "inject-bugs")]
@@ -333,7 +331,6 @@ fn main() -> Result<()> {
             exit_if_failed(rates.is_detected())
         }
         Command::Injected { bug: None, seeds, jobs } => measure_detection_rates(seeds, jobs),
-        Command::Lab(lab) => netsim::lab::cli::run(lab),
         Command::Show { plan, plan_args, html: Some(path) } => {
             let (name, plan) = (plan.clone(), load_plan(&plan, &plan_args)?);
             let outcome = run(&plan, TraceLevel::Events);

@@ -1,6 +1,6 @@
 //! Trace file of an agent's record changes, lease promises and actions.
 //!
-//! `netsim lab chaos` checks the invariants against these files after a run. Each line is one JSON
+//! `lab chaos` checks the invariants against these files after a run. Each line is one JSON
 //! trace entry. Tracing is off by default, the file size is bounded, and a write error does not
 //! stop the agent.
 

@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(wait_for_exit(&agent.client()).await, AgentState::OnStandby);
     }
 
-    /// Regression test: a node that has just joined lists only itself. `netsim lab faults joins`
+    /// Regression test: a node that has just joined lists only itself. `lab faults joins`
     /// found this case.
     #[tokio::test]
     async fn new_node_is_not_mistaken_for_last_node() {

@@ -129,7 +129,7 @@ pub struct StartArgs {
     /// process
     #[arg(long, hide = true)]
     until_eof: bool,
-    /// Write a trace of the agent's state and actions to this file, for `netsim lab chaos` to check
+    /// Write a trace of the agent's state and actions to this file, for `lab chaos` to check
     #[arg(long, hide = true, value_name = "FILE")]
     trace_file: Option<PathBuf>,
 }

@@ -1,0 +1,85 @@
+//! Clients that send rate-limited requests to the published ports, each on a new connection.
+
+use super::event_log::{locked, wall_ms};
+use crate::address;
+use crate::http::{self, FailureKind, RequestError};
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between two requests to the same node.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_RECORDED_FAILURES: usize = 20_000;
+
+/// One failed client request.
+#[derive(Debug, Clone)]
+pub struct Failure {
+    /// Start time in Unix milliseconds.
+    pub started_ms: u64,
+    /// End time in Unix milliseconds.
+    pub ended_ms: u64,
+    /// The node that the request was sent to.
+    pub node: usize,
+    /// The published port.
+    pub port: u16,
+    /// The error message.
+    pub reason: String,
+}
+
+/// Results of all clients.
+#[derive(Default)]
+pub struct Clients {
+    /// Number of successful requests.
+    pub succeeded: AtomicU64,
+    failures: Mutex<Vec<Failure>>,
+}
+
+impl Clients {
+    /// Sends requests to one node, cycling through `services`, until `stop` is set.
+    pub fn run(&self, node: usize, services: &[(&str, u16)], stop: &AtomicBool) {
+        for (service, port) in services.iter().cycle() {
+            if stop.load(Ordering::Relaxed) {
+                return;
+            }
+            let started_ms = wall_ms();
+            match request(node, *port, service) {
+                Ok(()) => drop(self.succeeded.fetch_add(1, Ordering::Relaxed)),
+                Err(error) => {
+                    let reason = error.to_string();
+                    let failure = Failure { started_ms, ended_ms: wall_ms(), node, port: *port, reason };
+                    let mut failures = locked(&self.failures);
+                    if failures.len() < MAX_RECORDED_FAILURES {
+                        failures.push(failure);
+                    }
+                }
+            }
+            thread::sleep(REQUEST_INTERVAL);
+        }
+    }
+
+    /// Returns the number of recorded failures, at most `MAX_RECORDED_FAILURES`.
+    pub fn failure_count(&self) -> usize {
+        locked(&self.failures).len()
+    }
+
+    /// Returns the failed requests that both started and ended within one of `spans`.
+    pub fn failures_within(&self, spans: &[Range<u64>]) -> Vec<Failure> {
+        let within = |f: &&Failure| spans.iter().any(|s| s.contains(&f.started_ms) && s.contains(&f.ended_ms));
+        locked(&self.failures).iter().filter(within).cloned().collect()
+    }
+}
+
+/// Sends one request from outside the cluster. Succeeds on a complete response from any replica of
+/// `service`.
+pub fn request(node: usize, port: u16, service: &str) -> Result<(), RequestError> {
+    let ip = address(node).parse().map_err(|error| RequestError::new(FailureKind::Connect, error))?;
+    let body = http::get(SocketAddr::new(ip, port), REQUEST_TIMEOUT)?;
+    if body.starts_with("Hello from greeter ") && body.ends_with(&format!(" of {service}\n")) {
+        return Ok(());
+    }
+    Err(RequestError::new(FailureKind::WrongResponse, format!("unexpected response {body:?}")))
+}

@@ -1,0 +1,114 @@
+//! The lab's image registry and test images. The registry listens on the bridge, so nodes perform
+//! real pulls.
+
+use super::process::{sh_ok, write_pid_file};
+use super::wait_until;
+use super::{Lab, SUBNET};
+use anyhow::{Context, Result, ensure};
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The registry's port.
+pub const PORT: u16 = 5555;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Tag, greeter arguments and extra Dockerfile lines of each test image.
+const IMAGES: [(&str, &[&str], &str); 6] = [
+    ("1", &["1"], ""),
+    ("2", &["2"], ""),
+    ("crash", &["crash", "crash"], ""),
+    ("exit", &["1", "exit"], ""),
+    ("slow-stop", &["1", "slow"], ""),
+    ("sick", &["sick"], "HEALTHCHECK --interval=500ms --timeout=2s --retries=2 CMD [\"/greeter\", \"--sick\"]\n"),
+];
+
+/// Returns the full name of the greeter image with this tag.
+pub fn image(tag: &str) -> String {
+    format!("{SUBNET}.254:{PORT}/greeter:{tag}")
+}
+
+/// Returns the full name of an image with busybox's commands. Its default command is the greeter.
+pub fn busybox_image() -> String {
+    format!("{SUBNET}.254:{PORT}/busybox:1")
+}
+
+/// Starts the registry and waits until it responds. Its pid is saved in the lab's directory,
+/// because the registry may outlive this process.
+pub fn start_registry(lab: &Lab) -> Result<()> {
+    let (addr, dir) = (format!("{SUBNET}.254:{PORT}"), lab.config.dir.join("registry"));
+    fs::create_dir_all(&dir)?;
+    let config = format!(
+        "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {}\nhttp:\n  addr: {addr}\n",
+        dir.display()
+    );
+    let file = dir.join("config.yml");
+    fs::write(&file, config)?;
+    let log = fs::File::create(dir.join("log"))?;
+    let process = lab
+        .marked_command("setsid")
+        .args(["docker-registry", "serve"])
+        .arg(&file)
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .spawn()
+        .context("starting docker-registry")?;
+    write_pid_file(&pid_file(lab), process.id())?;
+    let ping = format!("curl -sf -m 2 http://{addr}/v2/");
+    wait_until("the registry responds", STARTUP_TIMEOUT, || sh_ok(&ping))
+}
+
+impl Lab {
+    /// Stops the registry. Pulls then fail with a refused connection.
+    pub fn stop_registry(&self) -> Result<()> {
+        super::process::kill(&pid_file(self), "KILL")
+    }
+}
+
+fn pid_file(lab: &Lab) -> PathBuf {
+    lab.config.dir.join("registry.pid")
+}
+
+/// Compiles the greeter as a static binary, because the lab cannot download a base image.
+pub fn compile_greeter(lab: &Lab) -> Result<()> {
+    let build = lab.config.dir.join("image");
+    fs::create_dir_all(&build)?;
+    fs::write(build.join("greeter.rs"), include_str!("../images/greeter.rs"))?;
+    let rustc = "rustc --edition 2021 -O -C target-feature=+crt-static -C strip=symbols -o greeter greeter.rs";
+    lab.sh(&format!("cd {} && {rustc}", build.display()))
+}
+
+/// Builds the test images on node 1, pushes them to the registry, and removes the local copies.
+pub fn build_and_push(lab: &Lab) -> Result<()> {
+    let build = lab.config.dir.join("image");
+    let context_dir = build.display();
+    let docker = format!("docker -H unix://{}", lab.engine_socket(1).display());
+    for (tag, args, extra_lines) in IMAGES {
+        let args = args.iter().map(|a| format!("\"{a}\"")).collect::<Vec<_>>().join(",");
+        fs::write(
+            build.join("Dockerfile"),
+            format!("FROM scratch\nCOPY greeter /greeter\n{extra_lines}ENTRYPOINT [\"/greeter\",{args}]\n"),
+        )?;
+        let image = image(tag);
+        lab.sh(&format!("DOCKER_BUILDKIT=0 {docker} build -q -t {image} {context_dir} && {docker} push -q {image}"))?;
+    }
+    let busybox = busybox_image();
+    lab.sh(&format!(
+        "set -e -o pipefail; cd {context_dir}; mkdir -p root/bin; mkdir -m 1777 root/tmp; cp greeter root; \
+         cp $(command -v busybox) root/bin; \
+         busybox --list | grep -vx busybox | xargs -I NAME busybox ln -s busybox root/bin/NAME; \
+         tar -C root -c . | {docker} import -c 'CMD [\"/greeter\", \"1\"]' - {busybox}; {docker} push -q {busybox}"
+    ))?;
+    remove_from_engines(lab)
+}
+
+/// Removes all images from all engines, so that the next pull downloads every layer.
+pub fn remove_from_engines(lab: &Lab) -> Result<()> {
+    for node in 1..=lab.config.nodes {
+        let docker = format!("docker -H unix://{}", lab.engine_socket(node).display());
+        lab.sh(&format!("{docker} image prune -af"))?;
+        let has_images = sh_ok(&format!("test -n \"$({docker} image ls -q)\""));
+        ensure!(!has_images, "node {node} still has images that are in use");
+    }
+    Ok(())
+}

@@ -1,0 +1,258 @@
+//! Benchmark steps that lose nodes: drains, power cuts, crashes, partitions and loss of quorum.
+//!
+//! Timing starts when the fault has taken effect.
+
+use super::{TIMEOUT, seconds};
+use crate::Lab;
+use crate::bench::running_containers;
+use crate::swarm_bench::cluster::{Cluster, service_spec};
+use crate::swarm_bench::metrics::{self, Metric, Sample};
+use crate::swarm_bench::orchestrator::{MANAGERS, Orchestrator};
+use anyhow::{Context, Result, bail};
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+const SERVICE: &str = "hit";
+/// A service pinned to one surviving node. Scaling it shows whether scheduling still works.
+const CANARY: &str = "canary";
+/// How long to keep trying a write on a cluster without a quorum.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long to wait for an accepted change to be applied. Swarm may never apply it.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Times the drain of a node with 8 tasks, and records the largest number of missing replicas.
+pub fn drain(cluster: &Cluster) -> Result<Vec<Sample>> {
+    let replicas = 8 * cluster.nodes;
+    cluster.create(&service_spec(SERVICE, cluster.image(), replicas))?;
+    let node = cluster.worker()?;
+    let drained_ids = [cluster.node_id(node)?];
+    let task_count = cluster.running(SERVICE)?.iter().filter(|node_id| **node_id == drained_ids[0]).count();
+    if task_count != 8 {
+        bail!("node {node} runs {task_count} of {replicas} replicas, not 8");
+    }
+    let (mut min_running, started_at) = (replicas, Instant::now());
+    cluster.set_availability(node, "drain")?;
+    cluster.wait_until("the drained node is empty", TIMEOUT, |c| {
+        let running = c.running(SERVICE)?;
+        min_running = min_running.min(running.len());
+        let moved = running.len() == replicas && !running.contains(&drained_ids[0]);
+        Ok(moved && running_containers(c.lab, node)?.is_empty())
+    })?;
+    let elapsed = started_at.elapsed();
+    cluster.set_availability(node, "active")?;
+    cluster.remove(SERVICE)?;
+    Ok(vec![(metrics::DRAIN, seconds(elapsed)), (metrics::DRAIN_MISSING, Some((replicas - min_running) as f64))])
+}
+
+/// Starts ten replicas, two per node, injects a fault into a worker, and times the rescheduling of
+/// its tasks. `inject_fault` returns the time of the fault.
+fn lose_worker(
+    cluster: &Cluster,
+    metric: Metric,
+    inject_fault: impl FnOnce(&Lab, usize) -> Result<Instant>,
+) -> Result<Vec<Sample>> {
+    cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
+    let node = cluster.worker()?;
+    let lost_ids = [cluster.node_id(node)?];
+    let started_at = inject_fault(cluster.lab, node)?;
+    cluster
+        .wait_until("its tasks run elsewhere", TIMEOUT, |c| Ok(c.count_running_outside(SERVICE, &lost_ids)? == 10))?;
+    Ok(vec![(metric, seconds(started_at.elapsed()))])
+}
+
+/// Times the recovery after a worker loses power.
+pub fn worker_power(cluster: &Cluster) -> Result<Vec<Sample>> {
+    lose_worker(cluster, metrics::WORKER_POWER, cut_power)
+}
+
+/// Times the recovery after a worker's engine is killed.
+pub fn worker_engine(cluster: &Cluster) -> Result<Vec<Sample>> {
+    lose_worker(cluster, metrics::WORKER_ENGINE, |lab, node| {
+        lab.kill_engine(node)?;
+        Ok(Instant::now())
+    })
+}
+
+/// Times the recovery after a worker's engine and agent are killed while its link stays up.
+pub fn worker_crash(cluster: &Cluster) -> Result<Vec<Sample>> {
+    lose_worker(cluster, metrics::WORKER_CRASH, |lab, node| {
+        kill_node(lab, node)?;
+        Ok(Instant::now())
+    })
+}
+
+/// Cuts a node's power and returns the time of the cut. The link goes down first, so other nodes do
+/// not see connections close.
+fn cut_power(lab: &Lab, node: usize) -> Result<Instant> {
+    lab.set_link(node, false)?;
+    let started_at = Instant::now();
+    kill_node(lab, node)?;
+    Ok(started_at)
+}
+
+fn power_on(cluster: &Cluster, node: usize) -> Result<()> {
+    cluster.lab.set_link(node, true)?;
+    cluster.lab.start_engine(node)?;
+    match cluster.orchestrator {
+        Orchestrator::Swarm => Ok(()),
+        Orchestrator::Peer => cluster.lab.start_agent(node, None),
+    }
+}
+
+/// Kills a node's agent, engine and containers.
+fn kill_node(lab: &Lab, node: usize) -> Result<()> {
+    if lab.is_agent_running(node) {
+        lab.kill_agent(node)?;
+    }
+    lab.kill_network_daemon(node)?;
+    lab.kill_engine(node)
+}
+
+/// Times the recovery after the leader loses power.
+pub fn leader_power(cluster: &Cluster) -> Result<Vec<Sample>> {
+    lose_leader(cluster, true, [metrics::LEADER_UPDATE, metrics::LEADER_SCHEDULE, metrics::LEADER_TASKS])
+}
+
+/// Times the recovery after the leader's engine and agent are killed while its link stays up.
+pub fn leader_crash(cluster: &Cluster) -> Result<Vec<Sample>> {
+    let leader_metrics = [metrics::LEADER_CRASH_UPDATE, metrics::LEADER_CRASH_SCHEDULE, metrics::LEADER_CRASH_TASKS];
+    lose_leader(cluster, false, leader_metrics)
+}
+
+/// Fails the leader and measures three durations: until another manager accepts a change, until
+/// that change is applied, and until the leader's tasks run elsewhere.
+fn lose_leader(cluster: &Cluster, power_cut: bool, leader_metrics: [Metric; 3]) -> Result<Vec<Sample>> {
+    cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
+    let (leader, worker) = (cluster.leader()?, cluster.worker()?);
+    create_canary(cluster, worker)?;
+    let lost_ids = [cluster.node_id(leader)?];
+    let others = cluster.managers_except(leader);
+    match power_cut {
+        true => cluster.lab.set_link(leader, false)?,
+        // Kill the leader before the first write attempt. Otherwise the leader could accept the
+        // change and then lose it.
+        false => kill_node(cluster.lab, leader)?,
+    }
+    let started_at = Instant::now();
+    // After a simulated power cut, the node's processes must still be killed. Killing them takes
+    // time, so it runs in parallel with the write attempts.
+    let accepted_after = std::thread::scope(|scope| {
+        let killer = scope.spawn(|| if power_cut { kill_node(cluster.lab, leader) } else { Ok(()) });
+        let accepted_after = cluster.wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2);
+        killer.join().unwrap_or_else(|_| bail!("a thread panicked"))?;
+        accepted_after?.context("no node accepted the change")
+    })?;
+    let cluster = cluster.via_node(others.clone().next().context("no other manager")?);
+    let (mut applied_after, mut rescheduled_after) = (None, None);
+    cluster.wait_until(
+        "the leader's tasks run elsewhere, and the change is applied or has timed out",
+        TIMEOUT,
+        |c| {
+            if applied_after.is_none() && c.running(CANARY)?.len() == 2 {
+                applied_after = Some(started_at.elapsed());
+            }
+            if rescheduled_after.is_none() && c.count_running_outside(SERVICE, &lost_ids)? == 10 {
+                rescheduled_after = Some(started_at.elapsed());
+            }
+            Ok(rescheduled_after.is_some() && (applied_after.is_some() || started_at.elapsed() > APPLY_TIMEOUT))
+        },
+    )?;
+    let values = [Some(accepted_after), applied_after, rescheduled_after].map(|elapsed| elapsed.and_then(seconds));
+    Ok(leader_metrics.into_iter().zip(values).collect())
+}
+
+/// Gracefully restarts the orchestrator on a worker, as an upgrade would. Counts the containers
+/// that stop and times the recovery.
+pub fn restart(cluster: &Cluster) -> Result<Vec<Sample>> {
+    cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
+    let (node, lab) = (cluster.worker()?, cluster.lab);
+    let before = running_containers(lab, node)?;
+    let started_at = Instant::now();
+    match cluster.orchestrator {
+        Orchestrator::Swarm => {
+            lab.stop_engine(node)?;
+            lab.start_engine(node)?;
+        }
+        Orchestrator::Peer => {
+            lab.stop_agent(node)?;
+            lab.start_agent(node, None)?;
+        }
+    }
+    cluster.wait_until("all nodes are ready and all replicas run", TIMEOUT, |c| {
+        Ok(c.ready_nodes()?.len() == c.nodes && c.running(SERVICE)?.len() == 10)
+    })?;
+    // A manager's view may be stale, so also check the engines.
+    cluster.wait_container_count(10)?;
+    let elapsed = started_at.elapsed();
+    let after = running_containers(lab, node)?;
+    let stopped = before.iter().filter(|container| !after.contains(container)).count();
+    Ok(vec![(metrics::RESTART_STOPPED, Some(stopped as f64)), (metrics::RESTART_READY, seconds(elapsed))])
+}
+
+fn create_canary(cluster: &Cluster, node: usize) -> Result<()> {
+    let mut canary = service_spec(CANARY, cluster.image(), 1);
+    canary["TaskTemplate"]["Placement"] = json!({"Constraints": [format!("node.hostname==node{node}")]});
+    cluster.create(&canary).map(drop)
+}
+
+/// Partitions the leader and one worker from the other three nodes, then heals the partition. Times
+/// the recovery from both events.
+pub fn partition(cluster: &Cluster) -> Result<Vec<Sample>> {
+    cluster.create(&service_spec(SERVICE, cluster.image(), 10))?;
+    let (leader, worker) = (cluster.leader()?, cluster.worker()?);
+    let minority = [leader, worker];
+    let majority: Vec<usize> = (1..=cluster.nodes).filter(|node| !minority.contains(node)).collect();
+    let canary_node = *majority.last().context("the majority side is empty")?;
+    create_canary(cluster, canary_node)?;
+    let lost_ids = [cluster.node_id(leader)?, cluster.node_id(worker)?];
+    for (a, b) in minority.iter().flat_map(|a| majority.iter().map(move |b| (*a, *b))) {
+        cluster.lab.cut(a, b)?;
+    }
+    let started_at = Instant::now();
+    let others = cluster.managers_except(leader);
+    cluster.wait_write_accepted(others.clone(), TIMEOUT, CANARY, 2)?.context("no node accepted the change")?;
+    let accepted_after = started_at.elapsed();
+    let cluster = cluster.via_node(others.clone().next().context("no other manager")?);
+    cluster.wait_until("the minority's tasks run elsewhere", TIMEOUT, |c| {
+        Ok(c.count_running_outside(SERVICE, &lost_ids)? == 10)
+    })?;
+    let moved = started_at.elapsed();
+    let started_at = Instant::now();
+    cluster.lab.heal()?;
+    cluster.wait_until("all nodes are ready again", TIMEOUT, |c| Ok(c.ready_nodes()?.len() == c.nodes))?;
+    let ready = started_at.elapsed();
+    // Ten replicas of the service and two of the canary.
+    cluster.wait_container_count(12)?;
+    Ok(vec![
+        (metrics::PARTITION_UPDATE, seconds(accepted_after)),
+        (metrics::PARTITION_TASKS, seconds(moved)),
+        (metrics::PARTITION_READY, seconds(ready)),
+        (metrics::PARTITION_SURPLUS, seconds(started_at.elapsed())),
+    ])
+}
+
+/// Cuts the power of the leader and one other of three managers, then restores the leader. Times
+/// how soon a change is accepted and applied.
+pub fn two_managers_lost(cluster: &Cluster) -> Result<Vec<Sample>> {
+    let leader = cluster.leader()?;
+    let mut others = cluster.managers_except(leader);
+    let (second, survivor) = others.next().zip(others.next()).context("not three managers")?;
+    debug_assert_eq!(cluster.nodes, MANAGERS);
+    create_canary(cluster, survivor)?;
+    for node in [leader, second] {
+        cut_power(cluster.lab, node)?;
+    }
+    let only_survivor = || std::iter::once(survivor);
+    let accepted_after = cluster.wait_write_accepted(only_survivor(), NO_QUORUM_TIMEOUT, CANARY, 2)?;
+    let started_at = Instant::now();
+    power_on(cluster, leader)?;
+    if accepted_after.is_none() {
+        cluster.wait_write_accepted(only_survivor(), TIMEOUT, CANARY, 2)?.context("no node accepted the change")?;
+    }
+    let survivor = cluster.via_node(survivor);
+    survivor.wait_until("the change is applied", TIMEOUT, |c| Ok(c.running(CANARY)?.len() == 2))?;
+    Ok(vec![
+        (metrics::TWO_LOST_UPDATE, accepted_after.map(|elapsed| elapsed.as_secs_f64())),
+        (metrics::TWO_LOST_RETURN, seconds(started_at.elapsed())),
+    ])
+}

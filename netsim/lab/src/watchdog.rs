@@ -1,0 +1,49 @@
+//! Watchdog process that tears down a lab when the process that created it dies.
+//!
+//! The creator can die at any time, from Ctrl-C, a panic or a test runner's SIGKILL. The watchdog
+//! reads from a pipe, which the kernel closes in all of these cases.
+
+use super::process::{WATCHDOG_ENV, search_path};
+use anyhow::{Context, Result};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+/// Handle to a running watchdog process.
+pub struct Watchdog(Child);
+
+impl Watchdog {
+    /// Starts a watchdog for the lab in `dir`. The watchdog waits until it is dismissed or this
+    /// process exits.
+    pub fn spawn(dir: &Path) -> Result<Self> {
+        let lab = lab_program().context("the lab program is not built: cargo build -p netsim-lab")?;
+        // Use a new session, so that Ctrl-C in the terminal does not reach the watchdog.
+        let child = Command::new("setsid")
+            .arg(lab)
+            .arg("--dir")
+            .arg(dir)
+            .arg("watchdog")
+            .env("PATH", search_path())
+            .env(WATCHDOG_ENV, dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+            .context("starting the lab's watchdog")?;
+        Ok(Self(child))
+    }
+
+    /// Stops the watchdog without a teardown. Used when the lab is detached or already removed.
+    pub fn dismiss(&mut self) {
+        // Ignore errors: the watchdog may already have exited.
+        if let Some(mut pipe) = self.0.stdin.take() {
+            let _ = pipe.write_all(b"dismissed\n");
+        }
+        let _ = self.0.wait();
+    }
+}
+
+/// Returns the `lab` binary next to this executable, or one directory above it.
+fn lab_program() -> Option<PathBuf> {
+    let current_exe = std::env::current_exe().ok()?;
+    current_exe.ancestors().skip(1).take(2).map(|dir| dir.join("lab")).find(|lab| lab.is_file())
+}

@@ -1,0 +1,17 @@
+//! One minute of chaos on real agents and engines, with a fixed seed.
+//!
+//! `scripts/test full` runs `lab chaos` for longer and with a new seed.
+
+use crate::support::LabSlot;
+use netsim_lab::chaos::{ChaosConfig, run};
+use std::time::Duration;
+
+#[test]
+fn invariants_hold_with_fixed_seed() {
+    let Some((slot, peer)) = LabSlot::acquire_with_peer() else { return };
+    let dir = slot.dir.clone();
+    let config = ChaosConfig { dir, peer, nodes: 5, duration: Duration::from_secs(60), seed: 1, artifacts_dir: None };
+    let outcome = run(&config).unwrap();
+    slot.assert_nothing_left();
+    assert!(outcome.violations.is_empty(), "{:#?}", outcome.violations);
+}
