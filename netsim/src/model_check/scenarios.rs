@@ -166,7 +166,7 @@ pub fn elections_with_restart() -> Scenario {
     )
 }
 
-/// Returns the exhaustive scenarios with reduced bounds, which are fast enough for a debug build.
+/// Returns the exhaustive scenarios with reduced bounds, which are faster to search.
 pub fn quick() -> Vec<Scenario> {
     let reduce_bounds = |mut scenario: Scenario| {
         let bounds = &mut scenario.bounds;

@@ -1,4 +1,7 @@
 //! Tests of the simulator, its drivers and the model checker. They need no privileges.
+//!
+//! They take too long in a debug build. Run them with `scripts/test sim`, or with
+//! `cargo nextest run --cargo-profile sim -p netsim`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests read plan files")]
 

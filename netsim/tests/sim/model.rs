@@ -1,14 +1,13 @@
 //! Model checks of the lease protocol: exhaustive searches, and random walks for large scenarios.
 //!
-//! A release build uses the same bounds as `netsim model`. A debug build uses smaller ones.
+//! The bounds are those of `netsim model`.
 
 use netsim::model_check::random_walk::run_walks;
-use netsim::model_check::scenarios::{exhaustive, large, quick};
+use netsim::model_check::scenarios::{exhaustive, large};
 use netsim::model_check::{SearchLimits, search};
 
 fn check_scenario(name: &str) {
-    let scenarios = if cfg!(debug_assertions) { quick() } else { exhaustive() };
-    let scenario = scenarios.into_iter().find(|s| s.name == name).unwrap();
+    let scenario = exhaustive().into_iter().find(|s| s.name == name).unwrap();
     let report = search(scenario, SearchLimits::default());
     println!("{report}");
     assert_eq!(report.violation, None);

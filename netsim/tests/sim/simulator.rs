@@ -99,8 +99,7 @@ fn links_and_traffic_of_idle_node_do_not_grow_with_cluster() {
 
 #[test]
 fn removed_nodes_and_names_leave_only_node_ids_and_old_keys() {
-    // The full size takes minutes in a debug build.
-    const NODES: usize = if cfg!(debug_assertions) { 50 } else { 1_000 };
+    const NODES: usize = 1_000;
     let Churn { before, after, banned_by_new_node, violation } = churn::measure(NODES, NODES / 5, 1);
     println!("before: {before:?}\nafter: {after:?}");
     assert_eq!(violation, None);
