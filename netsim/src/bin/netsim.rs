@@ -5,7 +5,7 @@
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use netsim::sim::coverage::Coverage;
-use netsim::sim::detection_rates::DetectionRates;
+use netsim::sim::detection::{Detection, DetectionRates};
 use netsim::sim::exemptions::Exemption;
 use netsim::sim::generate::{self, Profile, RunSize};
 use netsim::sim::plan::{MAX_NODES, MAX_SECS, Plan};
@@ -16,9 +16,9 @@ use netsim::sim::timeline;
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -157,10 +157,27 @@ enum Command {
         /// Inject only the bug with this name
         #[arg(long)]
         bug: Option<String>,
-        /// Number of seeds to run for each profile; if none detects the bug, seeds up to 200 are
-        /// tried
+        /// Number of seeds to run for each profile
         #[arg(long, default_value_t = 20)]
         seeds: u64,
+        /// Number of child processes
+        #[arg(long, default_value_t = 2)]
+        jobs: usize,
+    },
+    /// Check that some seed detects each known bug (requires `--features inject-bugs`)
+    ///
+    /// Tries the bug's stored seed first. If that seed no longer detects the bug, searches the seeds
+    /// up to 200 in each profile.
+    Detect {
+        /// Inject only the bug with this name
+        #[arg(long, conflicts_with = "save")]
+        bug: Option<String>,
+        /// File with the stored seeds
+        #[arg(long, default_value = "netsim/seeds/injected/detections.toml")]
+        file: PathBuf,
+        /// Write the detecting seeds to the file
+        #[arg(long)]
+        save: bool,
         /// Number of child processes
         #[arg(long, default_value_t = 2)]
         jobs: usize,
@@ -326,11 +343,14 @@ fn main() -> Result<()> {
         }
         Command::Injected { bug: Some(bug), seeds, .. } => {
             inject_bug(&bug)?;
-            let rates = DetectionRates::measure(seeds);
-            println!("{bug}: {rates}");
-            exit_if_failed(rates.is_detected())
+            println!("{bug}: {}", DetectionRates::measure(seeds));
+            Ok(())
         }
-        Command::Injected { bug: None, seeds, jobs } => measure_detection_rates(seeds, jobs),
+        Command::Injected { bug: None, seeds, jobs } => {
+            run_for_each_bug(&["injected", "--seeds", &seeds.to_string()], jobs).map(drop)
+        }
+        Command::Detect { bug: Some(bug), file, .. } => detect_bug(&bug, &file),
+        Command::Detect { bug: None, file, save, jobs } => detect_all_bugs(&file, save, jobs),
         Command::Show { plan, plan_args, html: Some(path) } => {
             let (name, plan) = (plan.clone(), load_plan(&plan, &plan_args)?);
             let outcome = run(&plan, TraceLevel::Events);
@@ -393,38 +413,94 @@ fn detectable_bugs() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
     peer_model::injected_bugs::Bug::ALL.iter().copied().filter(move |bug| !is_covered_elsewhere(*bug))
 }
 
-/// Measures the detection rate of each bug in a child process, because an injected bug is
-/// process-wide.
-fn measure_detection_rates(seeds: u64, jobs: usize) -> Result<()> {
+/// Runs this program with `args` and `--bug NAME` for each detectable bug, in up to `jobs` processes
+/// at a time. Each bug needs its own process, because an injected bug is process-wide.
+///
+/// Prints the output of the processes, and also returns it. Fails if any process fails.
+fn run_for_each_bug(args: &[&str], jobs: usize) -> Result<String> {
     if !cfg!(feature = "inject-bugs") {
         bail!("cannot inject bugs: rebuild netsim with `--features inject-bugs`");
     }
-    let executable = std::env::current_exe()?;
-    let bugs = Mutex::new(detectable_bugs());
-    // A guard that is created in a `while let` condition would stay locked during the loop's body.
-    let next_bug = || bugs.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next();
-    let missed = AtomicU64::new(0);
+
+    let bugs: Vec<&str> = detectable_bugs().map(|bug| bug.name()).collect();
+    let next_index = AtomicUsize::new(0);
+    let (sender, receiver) = std::sync::mpsc::channel();
+
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                while let Some(bug) = next_bug() {
-                    let mut child = std::process::Command::new(&executable);
-                    child.args(["injected", "--bug", bug.name(), "--seeds", &seeds.to_string()]);
-                    // Hide panic messages. A panic in a core is reported on stdout as a violation.
-                    let child_output = child.stderr(std::process::Stdio::null()).output();
-                    let success = child_output.as_ref().is_ok_and(|child_output| child_output.status.success());
-                    missed.fetch_add(u64::from(!success), Ordering::Relaxed);
-                    match child_output {
-                        Ok(child_output) => print!("{}", String::from_utf8_lossy(&child_output.stdout)),
-                        Err(error) => println!("{}: {error}", bug.name()),
-                    }
+                while let Some(bug) = bugs.get(next_index.fetch_add(1, Ordering::Relaxed)) {
+                    let result = run_for_bug(args, bug);
+                    sender.send((*bug, result)).expect("the receiver outlives the threads");
                 }
             });
         }
     });
-    let missed = missed.into_inner();
-    println!("{} bugs injected, {missed} not detected", detectable_bugs().count());
-    exit_if_failed(missed == 0)
+
+    let results: BTreeMap<&str, Result<String>> = receiver.try_iter().collect();
+    let mut output = String::new();
+    let mut errors = Vec::new();
+    for (bug, result) in results {
+        match result {
+            Ok(text) => output.push_str(&text),
+            Err(error) => errors.push(format!("{bug}: {error:#}")),
+        }
+    }
+
+    if !errors.is_empty() {
+        bail!("{} of {} bugs failed:\n{}", errors.len(), bugs.len(), errors.join("\n"));
+    }
+    Ok(output)
+}
+
+/// Runs this program with `args` and `--bug`. Prints its output, and also returns it.
+fn run_for_bug(args: &[&str], bug: &str) -> Result<String> {
+    let output = std::process::Command::new(std::env::current_exe()?).args(args).args(["--bug", bug]).output()?;
+
+    // An injected bug can make a core panic, so stderr matters only if the process has failed.
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let reason = stderr.lines().find_map(|line| line.strip_prefix("Error: "));
+        bail!("{}", reason.unwrap_or(&stderr));
+    }
+
+    let text = String::from_utf8(output.stdout)?;
+    print!("{text}");
+    Ok(text)
+}
+
+/// Prints a run that detects `bug`, as a line of the file of stored seeds.
+fn detect_bug(bug: &str, file: &Path) -> Result<()> {
+    inject_bug(bug)?;
+
+    let text = std::io::read_to_string(std::fs::File::open(file).with_context(|| file.display().to_string())?)?;
+    let stored: BTreeMap<String, Detection> = toml::from_str(&text).with_context(|| file.display().to_string())?;
+    if let Some(detection) = stored.get(bug)
+        && detection.is_reproducible()
+    {
+        println!("{bug} = {detection}");
+        return Ok(());
+    }
+
+    let Some(detection) = Detection::search() else {
+        bail!("no seed up to {} detects the bug", Detection::MAX_SEED);
+    };
+    println!("{bug} = {detection}");
+    Ok(())
+}
+
+/// Checks that some seed detects each bug. With `save`, stores these seeds in `file`.
+fn detect_all_bugs(file: &Path, save: bool, jobs: usize) -> Result<()> {
+    const HEADER: &str = "# A run that detects each injected bug. Update this file with `netsim detect --save`.\n\n";
+
+    let path = file.to_str().context("--file must be valid UTF-8")?;
+    let lines = run_for_each_bug(&["detect", "--file", path], jobs)?;
+
+    if save {
+        let mut output = std::fs::File::create(file).with_context(|| path.to_owned())?;
+        std::io::Write::write_all(&mut output, format!("{HEADER}{lines}").as_bytes())?;
+    }
+    Ok(())
 }
 
 fn exit_if_failed(success: bool) -> Result<()> {

@@ -29,7 +29,7 @@ mod cluster;
 pub mod conformance;
 mod context;
 pub mod coverage;
-pub mod detection_rates;
+pub mod detection;
 mod disk;
 mod disk_space;
 mod engine;

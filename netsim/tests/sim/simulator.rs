@@ -264,6 +264,9 @@ fn every_exemption_has_a_plan_that_fails_without_it() {
         let mut variants = (plan.seed..plan.seed + 200).map(|seed| Plan { seed, ..plan.clone() });
         let failing = variants.find(|variant| violation(variant).as_ref() == Some(&plan.invariant));
         let failing = failing.unwrap_or_else(|| panic!("{name} no longer violates {}", plan.invariant));
+        if failing.seed != plan.seed {
+            println!("{name}: to speed up this test, store the seed {} in its plan", failing.seed);
+        }
         assert_eq!(violation(&Plan { without_exemption: None, ..failing }), None, "{name} with its exemption");
     }
 }

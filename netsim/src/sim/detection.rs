@@ -1,8 +1,8 @@
-//! Measures how often the simulator detects an injected bug, over a fixed number of seeds per
-//! profile.
+//! Detection of injected bugs: finds a seed that detects a bug, and measures how many seeds do.
 
 use super::generate::{Profile, RunSize, generate_plan};
 use super::run::{TraceLevel, run};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -18,19 +18,13 @@ pub struct DetectionRates {
     pub detections: Vec<(Profile, u64)>,
     /// Number of detections by invariant id.
     pub invariants: BTreeMap<String, u64>,
-    /// If none of those seeds detected the bug: the first later profile and seed that did, and the
-    /// invariant id.
-    pub first_later_detection: Option<(Profile, u64, String)>,
 }
 
-/// The last seed to try before a bug counts as not detected.
-const MAX_SEED: u64 = 200;
-
 impl DetectionRates {
-    /// Runs the seeds from 1 to `seeds_per_profile` for each profile. If none detects the bug,
-    /// tries later seeds until one does.
+    /// Runs the seeds from 1 to `seeds_per_profile` for each profile.
     pub fn measure(seeds_per_profile: u64) -> Self {
         let mut rates = Self { seeds_per_profile, ..Self::default() };
+
         for profile in Profile::ALL {
             let mut detections = 0;
             for seed in 1..=seeds_per_profile {
@@ -41,18 +35,56 @@ impl DetectionRates {
             }
             rates.detections.push((profile, detections));
         }
-        if !rates.is_detected() {
-            let further =
-                (seeds_per_profile + 1..=MAX_SEED).flat_map(|seed| Profile::ALL.map(|profile| (profile, seed)));
-            rates.first_later_detection =
-                further.filter_map(|(profile, seed)| Some((profile, seed, violated_invariant(profile, seed)?))).next();
-        }
+
         rates
     }
+}
 
-    /// Returns whether any seed detected the bug.
-    pub fn is_detected(&self) -> bool {
-        self.first_later_detection.is_some() || self.detections.iter().any(|(_, detections)| *detections > 0)
+/// A run that detects an injected bug.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Detection {
+    /// The name of the fault profile.
+    pub profile: String,
+    /// The seed from which the plan is generated.
+    pub seed: u64,
+    /// The id of the invariant that the bug violates.
+    pub invariant: String,
+}
+
+impl Detection {
+    /// The last seed to try before a bug counts as not detected.
+    pub const MAX_SEED: u64 = 200;
+
+    /// Returns the first run that detects the bug that is injected in this process.
+    pub fn search() -> Option<Self> {
+        for seed in 1..=Self::MAX_SEED {
+            for profile in Profile::ALL {
+                if let Some(invariant) = violated_invariant(profile, seed) {
+                    return Some(Self { profile: profile.name().to_owned(), seed, invariant });
+                }
+            }
+        }
+
+        None
+    }
+
+    /// Repeats the run, and returns whether it still violates the same invariant. A change to the
+    /// core can shift the run so that it no longer does.
+    pub fn is_reproducible(&self) -> bool {
+        let Some(profile) = Profile::parse(&self.profile) else {
+            return false;
+        };
+
+        violated_invariant(profile, self.seed).is_some_and(|invariant| invariant == self.invariant)
+    }
+}
+
+/// Formats the detection as an inline TOML table.
+impl fmt::Display for Detection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { profile, seed, invariant } = self;
+        write!(f, "{{ profile = {profile:?}, seed = {seed}, invariant = {invariant:?} }}")
     }
 }
 
@@ -70,7 +102,7 @@ fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
     baseline.is_none_or(|baseline| baseline.invariant != invariant).then_some(invariant)
 }
 
-/// Fallback without the `inject-bugs` feature. `netsim injected` fails before it reaches this.
+/// Fallback without the `inject-bugs` feature. The commands fail before they reach this.
 #[cfg(not(feature = "inject-bugs"))]
 fn violated_invariant(profile: Profile, seed: u64) -> Option<String> {
     run(&generate_plan(seed, profile, SIZE), TraceLevel::Off).violation.map(|violation| violation.invariant)
@@ -86,9 +118,6 @@ impl fmt::Display for DetectionRates {
             .iter()
             .map(|(profile, n)| format!("{n} of {} {}", self.seeds_per_profile, profile.name()))
             .collect();
-        if let Some((profile, seed, invariant)) = &self.first_later_detection {
-            return write!(f, "{invariant}; first detected by seed {seed} of profile {}", profile.name());
-        }
         let invariants = if invariants.is_empty() { "NOT DETECTED".to_owned() } else { invariants.join(", ") };
         write!(f, "{invariants}; in {} seeds", detections.join(", "))
     }
