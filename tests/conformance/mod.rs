@@ -12,7 +12,7 @@ pub mod engine;
 pub mod net;
 
 /// Generates one `#[test]` per scenario of a suite. Each test runs against every driver in
-/// `$drivers`, which may be an `Option` or any other iterable.
+/// `$drivers`, which is an array.
 macro_rules! conformance_tests {
     (engine, $drivers:expr) => {
         crate::conformance::conformance_tests!(
@@ -46,7 +46,9 @@ macro_rules! conformance_tests {
             #[test]
             fn $scenario() {
                 use $suite as suite;
-                IntoIterator::into_iter($drivers).for_each(|mut driver| suite::$scenario(&mut driver));
+                for mut driver in $drivers {
+                    suite::$scenario(&mut driver);
+                }
             }
         )*
     };

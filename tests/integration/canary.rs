@@ -200,18 +200,15 @@ async fn blue_green_serves_new_revision_only_on_preview_port_until_promoted() {
     let filters = peer_api_types::percent_encode(r#"{"_up-to-date":{"true":true},"service":{"web":true}}"#);
     let tasks = http::get(&format!("/tasks?filters={filters}")).send(&cli.demo.socket(0)).await.expect_json(200);
     assert_eq!(tasks.as_array().unwrap().len(), 1);
-    let mut waiting = require_program("docker")
-        .then(|| RunningCommand::spawn(docker(cli.dir.path()).socket(&cli.demo.socket(0)).words("service update web")));
-    if let Some(docker) = &mut waiting {
-        docker.wait_for_line("the held progress", |line| line.contains("1 out of 2 tasks")).await;
-    }
+    require_program("docker");
+    let mut waiting =
+        RunningCommand::spawn(docker(cli.dir.path()).socket(&cli.demo.socket(0)).words("service update web"));
+    waiting.wait_for_line("the held progress", |line| line.contains("1 out of 2 tasks")).await;
 
     cli.run(0, "service promote web").await;
     cluster.wait_for_split(cluster.port, 20).await;
     assert_eq!(cli.running_images("web", 2).await, ["demo/greeter:2"; 2]);
-    if let Some(docker) = &mut waiting {
-        assert!(docker.child.wait().await.unwrap().success());
-    }
+    assert!(waiting.child.wait().await.unwrap().success());
 }
 
 #[tokio::test(flavor = "multi_thread")]

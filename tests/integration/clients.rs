@@ -5,17 +5,15 @@
 
 use crate::support::agent_process::AgentProcess;
 use crate::support::cli::{CliCommand, command};
-use crate::support::{env_var, require_program, skip};
+use crate::support::{require_env_var, require_program};
 use std::path::Path;
 
 const CLIENTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients");
 
 /// Runs a Python module against a new agent and asserts that it succeeds.
 async fn run_module(args: &str) {
-    let Some(venv) = env_var("PEER_TEST_VENV") else { return skip("PEER_TEST_VENV is not set") };
-    if !require_program("docker") {
-        return;
-    }
+    let venv = require_env_var("PEER_TEST_VENV");
+    require_program("docker");
     let dir = tempfile::tempdir().unwrap();
     let agent = AgentProcess::start(dir.path(), 1, "").await;
     agent.wait_for_ready_nodes(1).await;

@@ -6,11 +6,9 @@ use crate::support::cli::{CliHarness, Output, RunningCommand};
 use crate::support::require_program;
 use peer_core::Core;
 
-async fn start(nodes: usize) -> Option<CliHarness> {
-    if !require_program("docker") {
-        return None;
-    }
-    Some(CliHarness::start("docker", nodes).await)
+async fn start(nodes: usize) -> CliHarness {
+    require_program("docker");
+    CliHarness::start("docker", nodes).await
 }
 
 const STACK: &str = r"
@@ -34,7 +32,7 @@ configs: {motd: {file: ./motd}}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stack_deploy_update_and_remove_leave_no_objects() {
-    let Some(cli) = start(3).await else { return };
+    let cli = start(3).await;
     cli.write_file("compose.yml", STACK);
     cli.write_file("token", "hunter2");
     cli.write_file("motd", "hello");
@@ -89,7 +87,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn job_completes_once_and_reruns_on_update() {
-    let Some(cli) = start(3).await else { return };
+    let cli = start(3).await;
     // The CLI waits for completion, using the counts in the service and its tasks.
     let output =
         cli.run(0, "service create --mode replicated-job --replicas 5 --max-concurrent 2 --name five demo/job:1").await;
@@ -120,7 +118,7 @@ async fn job_completes_once_and_reruns_on_update() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_references_must_exist_and_block_removal() {
-    let Some(cli) = start(1).await else { return };
+    let cli = start(1).await;
     cli.write_file("x", "x");
     let error = cli.run_failing(0, "service create --secret nothing demo/greeter:1").await;
     assert!(error.contains("secret not found: nothing"), "{error}");
@@ -141,7 +139,7 @@ async fn service_references_must_exist_and_block_removal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registry_auth_update_restarts_no_task() {
-    let Some(cli) = start(1).await else { return };
+    let cli = start(1).await;
     let login = |password: &str| {
         let login = format!(r#"{{"auths": {{"https://index.docker.io/v1/": {{"auth": "{password}"}}}}}}"#);
         cli.write_file("config.json", &login);
@@ -166,7 +164,7 @@ async fn registry_auth_update_restarts_no_task() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_logs_merge_all_nodes_and_skip_down_node() {
-    let Some(mut cli) = start(3).await else { return };
+    let mut cli = start(3).await;
     cli.run(0, "service create -q --mode global --name web --update-monitor 50ms demo/greeter:1").await;
     for node in 0..3 {
         let text = cli.run(node, "service logs web").await;
@@ -199,7 +197,7 @@ async fn service_logs_merge_all_nodes_and_skip_down_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secret_and_config_templates_are_rendered_per_task() {
-    let Some(cli) = start(2).await else { return };
+    let cli = start(2).await;
     cli.write_file("token", "hush");
     cli.write_file("url", r#"pg://{{secret "token"}}@db/{{.Service.Name}}{{.Task.Slot}}"#);
     cli.write_file("app", r#"node {{.Node.Hostname}} level {{env "LEVEL"}}{{if eq .Task.Slot "1"}} first{{end}}"#);

@@ -68,9 +68,7 @@ fn parse_flags(help: &str) -> BTreeSet<&str> {
 
 #[tokio::test]
 async fn every_swarm_command_flag_is_documented() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let documented = documented_flags();
     let mut missing = Vec::new();
     let mut flag_count = 0;
@@ -123,9 +121,7 @@ fn documented_examples() -> Vec<(&'static str, bool, &'static str)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_examples_have_the_documented_result() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let rows = documented_examples();
     assert!(rows.len() > 50, "failed to parse the table: found only {} rows", rows.len());
     let cli = CliHarness::start("docker", 2).await;

@@ -1,6 +1,6 @@
 //! Conformance tests for container engines.
 //!
-//! The tests always run against the demo engine, and against a Docker Engine if one is configured.
+//! The tests run against the demo engine and against a Docker Engine.
 //! The scenarios that the simulator's engine must also pass are in `tests/conformance/engine.rs`.
 //! This file runs them through the engine runner.
 //!
@@ -15,7 +15,7 @@
 
 use crate::conformance;
 use crate::conformance::engine::{Images, PORT, exit_code, health, healthcheck};
-use crate::support::{TIMEOUT, env_var, http, skip, wait_until};
+use crate::support::{TIMEOUT, http, require_env_var, wait_until};
 use futures_util::StreamExt;
 use peer_engine::{DemoEngine, DockerEngine, Engine, EngineHandle, spawn};
 use peer_model::engine::{
@@ -63,10 +63,10 @@ fn owner() -> ContainerOwner {
     ContainerOwner { cluster: ClusterId::from_u128(unique_id()), node: NodeId::from_u128(unique_id()) }
 }
 
-fn demo() -> Option<EngineFixture<DemoEngine>> {
+fn demo() -> EngineFixture<DemoEngine> {
     let engine = DemoEngine::new().on_host("node-1");
     let switch = engine.clone();
-    Some(EngineFixture {
+    EngineFixture {
         ok_image: "demo/greeter:1".into(),
         bad_image: "demo/greeter:bad".into(),
         healthy: ("demo/greeter:2".into(), healthcheck(&["CMD", "true"])),
@@ -77,19 +77,17 @@ fn demo() -> Option<EngineFixture<DemoEngine>> {
         }),
         owner: owner(),
         engine,
-    })
+    }
 }
 
-fn docker() -> Option<EngineFixture<DockerEngine>> {
-    let (Some(socket), Some(ok), Some(bad)) =
-        (env_var("PEER_TEST_DOCKER_SOCK"), env_var("PEER_TEST_IMAGE_OK"), env_var("PEER_TEST_IMAGE_BAD"))
-    else {
-        skip("PEER_TEST_DOCKER_SOCK, PEER_TEST_IMAGE_OK or PEER_TEST_IMAGE_BAD is not set");
-        return None;
-    };
+fn docker() -> EngineFixture<DockerEngine> {
+    let socket = require_env_var("PEER_TEST_DOCKER_SOCK");
+    let ok = require_env_var("PEER_TEST_IMAGE_OK");
+    let bad = require_env_var("PEER_TEST_IMAGE_BAD");
+
     let proxy = SocketProxy::new(socket.into());
     let path = proxy.path.clone();
-    Some(EngineFixture {
+    EngineFixture {
         engine: DockerEngine::new(path),
         healthy: (ok.clone(), healthcheck(&["CMD", "/greeter", "--check"])),
         unhealthy: (ok.clone(), healthcheck(&["CMD", "/no-such-program"])),
@@ -97,7 +95,7 @@ fn docker() -> Option<EngineFixture<DockerEngine>> {
         owner: owner(),
         ok_image: ok,
         bad_image: bad,
-    })
+    }
 }
 
 /// A proxy in front of the engine's socket. It simulates an outage by removing its own socket and
@@ -162,10 +160,10 @@ struct RunnerFixture {
 }
 
 impl RunnerFixture {
-    fn new<E: Engine + Clone>(make: impl FnOnce() -> Option<EngineFixture<E>>) -> Option<Self> {
+    fn new<E: Engine + Clone>(make: impl FnOnce() -> EngineFixture<E>) -> Self {
         let runtime = Runtime::new().unwrap();
         let runtime_guard = runtime.enter();
-        let fixture = make()?;
+        let fixture = make();
         let (sender, events) = mpsc::channel(100);
         // The spawned tasks end when the runtime is dropped, so the token is never cancelled.
         let handle = spawn(fixture.engine.clone(), fixture.owner, sender, CancellationToken::new());
@@ -174,13 +172,7 @@ impl RunnerFixture {
         let missing = ("127.0.0.1:9/no/such-image:1".to_owned(), "127.0.0.1:9".to_owned());
         let EngineFixture { ok_image: ok, bad_image: bad, healthy, unhealthy, outage, .. } = fixture;
         drop(runtime_guard);
-        Some(Self {
-            events,
-            handle,
-            images: Images { ok, crashing: bad, missing, healthy, unhealthy },
-            outage,
-            runtime,
-        })
+        Self { events, handle, images: Images { ok, crashing: bad, missing, healthy, unhealthy }, outage, runtime }
     }
 }
 
@@ -210,7 +202,7 @@ impl conformance::engine::EngineDriver for RunnerFixture {
 macro_rules! shared_suite {
     ($module:ident: $make:path) => {
         mod $module {
-            crate::conformance::conformance_tests!(engine, super::RunnerFixture::new($make));
+            crate::conformance::conformance_tests!(engine, [super::RunnerFixture::new($make)]);
         }
     };
 }
@@ -338,9 +330,7 @@ macro_rules! conformance {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $scenario() {
-                    if let Some(fixture) = super::$engine() {
-                        super::$scenario(fixture).await;
-                    }
+                    super::$scenario(super::$engine()).await;
                 }
             )*
         }
@@ -362,7 +352,7 @@ for_each_engine!(
 
 #[tokio::test]
 async fn docker_stop_kills_after_grace_period_and_supports_custom_signal() {
-    let Some(fixture) = docker() else { return };
+    let fixture = docker();
     let ignores_sigterm = ContainerPlan { env: vec!["DEAF=1".to_owned()], ..plan(&fixture.ok_image) };
     fixture.create_and_start(&ignores_sigterm).await;
     fixture.probe(&ignores_sigterm, PORT, TIMEOUT).await.unwrap();
@@ -385,7 +375,7 @@ async fn docker_stop_kills_after_grace_period_and_supports_custom_signal() {
 /// also reachable on this machine.
 #[tokio::test]
 async fn docker_accepts_spec_with_many_options() {
-    let Some(fixture) = docker() else { return };
+    let fixture = docker();
     let strings = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
     let mount = |kind, target: &str, options| Mount {
         kind,
@@ -452,7 +442,7 @@ async fn docker_accepts_spec_with_many_options() {
 
 #[tokio::test]
 async fn docker_repeated_pull_of_local_image_skips_registry() {
-    let Some(fixture) = docker() else { return };
+    let fixture = docker();
     fixture.run(EngineOp::Pull { image: fixture.ok_image.clone(), auth: None }).await.unwrap();
     let started_at = Instant::now();
     fixture.run(EngineOp::Pull { image: fixture.ok_image.clone(), auth: None }).await.unwrap();
@@ -466,7 +456,7 @@ async fn docker_repeated_pull_of_local_image_skips_registry() {
 
 #[tokio::test]
 async fn demo_kill_crashes_only_the_given_task() {
-    let fixture = demo().unwrap();
+    let fixture = demo();
     let (victim, other) = (plan(&fixture.ok_image), plan(&fixture.ok_image));
     fixture.create_and_start(&victim).await;
     fixture.create_and_start(&other).await;
@@ -481,7 +471,7 @@ async fn demo_kill_crashes_only_the_given_task() {
 
 #[tokio::test]
 async fn demo_containers_outlive_their_agent() {
-    let fixture = demo().unwrap();
+    let fixture = demo();
     let plan = ContainerPlan { env: vec!["GREETING=Good morning".to_owned()], ..plan(&fixture.ok_image) };
     let agent_engine = fixture.engine.clone();
     agent_engine.execute(fixture.owner, EngineOp::Create(Box::new(plan.clone()))).await.unwrap();

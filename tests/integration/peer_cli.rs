@@ -13,9 +13,7 @@ async fn start(nodes: usize) -> CliHarness {
 
 /// Asserts that `peer` and `docker` print the same output, optionally with a `--format` value.
 async fn assert_matches_docker(cli: &CliHarness, args: &str, format: Option<&str>) {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let format_args: Vec<&str> = format.into_iter().flat_map(|format| ["--format", format]).collect();
     let run_docker =
         async || docker(cli.dir.path()).socket(&cli.demo.socket(0)).words(args).args(&format_args).run().await.stdout;

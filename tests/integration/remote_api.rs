@@ -19,9 +19,7 @@ async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> (AgentCon
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let dir = tempfile::tempdir().unwrap();
     let (config1, agent1) = start(dir.path(), 1, None).await;
     let join = JoinTarget { host: agent1.addr.to_string(), token: agent1.token().await.unwrap() };

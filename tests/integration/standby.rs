@@ -71,9 +71,7 @@ fn parse_join_command(text: &str) -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_node_joins_and_leaves_through_docker_cli() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let dir = tempfile::tempdir().unwrap();
     let node1 = Node::start(standby_config(dir.path(), 1)).await;
     let node2 = Node::start(standby_config(dir.path(), 2)).await;

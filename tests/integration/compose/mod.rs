@@ -180,9 +180,7 @@ async fn is_current_cli() -> bool {
 /// Set `PEER_COMPOSE_SEED` to try other files.
 #[tokio::test]
 async fn generated_files_give_the_same_objects() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let seed = env_var("PEER_COMPOSE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut generator = Generator::new(seed, is_current_cli().await);
     let mut rejected = 0;
@@ -202,9 +200,7 @@ async fn generated_files_give_the_same_objects() {
 
 #[tokio::test]
 async fn handwritten_files_give_the_same_objects() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let file = |text: &str| format!("version: '3.9'\n{text}");
     let service = |keys: &str| file(&format!("services:\n  a:\n    image: x\n    {keys}"));
     let aliases: String = (0..300).map(|n| format!("      A{n}: *text\n")).collect();
@@ -246,9 +242,7 @@ async fn handwritten_files_give_the_same_objects() {
 /// This test also shows that the comparison detects differences.
 #[tokio::test]
 async fn keys_that_only_peer_applies_are_named_in_a_warning() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     assert!(is_intended("applied-keys") && is_intended("dot-env"));
     let mut cases = vec![
         ("privileged: true", "services.a.privileged", "Labels.peer.privileged"),
@@ -321,9 +315,7 @@ configs: {zulu: {file: first.env}, alpha: {file: second.env}}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changing_tools_replaces_no_task() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let project = Project::new(&[RUNNING_STACK]);
     for peer_is_first in [false, true] {
         let cli = CliHarness::start(PEER, 1).await;

@@ -5,7 +5,7 @@
 use super::client::{DashboardStream, dashboard_link, post_action};
 use crate::support::cli::{CliCommand, command};
 use crate::support::cluster::{deploy, deploy_with_monitor, start_cluster};
-use crate::support::{TIMEOUT, env_var, http, require_program};
+use crate::support::{TIMEOUT, http, require_env_var};
 use serde_json::{Value, json};
 
 fn running_tasks(stream: &DashboardStream, tag: &str) -> usize {
@@ -340,13 +340,11 @@ async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().len() > 20);
 
-    // Set `PROMTOOL` if the program is not in `PATH`.
-    if let Some(promtool) = env_var("PROMTOOL").or_else(|| require_program("promtool").then(|| "promtool".into())) {
-        command(&promtool, &root).words("check rules prometheus/peer.rules.yml").run().await.expect_success();
-        let metrics = demo.dir().join("metrics.txt");
-        std::fs::write(&metrics, &text).unwrap();
-        let metrics = std::fs::File::open(metrics).unwrap();
-        command(&promtool, &root).words("check metrics").stdin(metrics).run().await.expect_success();
-    }
+    let promtool = require_env_var("PROMTOOL");
+    command(&promtool, &root).words("check rules prometheus/peer.rules.yml").run().await.expect_success();
+    let metrics = demo.dir().join("metrics.txt");
+    std::fs::write(&metrics, &text).unwrap();
+    let metrics = std::fs::File::open(metrics).unwrap();
+    command(&promtool, &root).words("check metrics").stdin(metrics).run().await.expect_success();
     demo.shutdown().await;
 }

@@ -27,12 +27,9 @@ impl Drop for Browser {
 }
 
 impl Browser {
-    /// Starts a browser with the given window size in pixels. Returns `None` if the test is skipped
-    /// because chromedriver is missing.
-    pub async fn start(width: u32, height: u32) -> Option<Self> {
-        if !require_program("chromedriver") {
-            return None;
-        }
+    /// Starts a browser with the given window size in pixels.
+    pub async fn start(width: u32, height: u32) -> Self {
+        require_program("chromedriver");
         let mut command = Command::new("chromedriver");
         let command = command.arg("--port=0").stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
         let mut driver = command.spawn().unwrap();
@@ -51,7 +48,7 @@ impl Browser {
         }}});
         let session = browser.call("POST", "/session", capabilities).await;
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
-        Some(browser)
+        browser
     }
 
     async fn call(&self, method: &str, path: &str, body: Value) -> Value {

@@ -224,9 +224,7 @@ async fn every_full_node_follows_the_unlock_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn docker_cli_locks_and_unlocks_a_node() {
-    if !require_program("docker") {
-        return;
-    }
+    require_program("docker");
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
     let agent = AgentProcess::start(dir, 1, "--standby").await;

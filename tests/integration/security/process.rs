@@ -3,7 +3,7 @@
 
 use crate::support::agent_process::{AgentProcess, private_key_texts};
 use crate::support::cli::{CliCommand, PEER, command};
-use crate::support::{free_port, http, skip, wait_until};
+use crate::support::{free_port, http, wait_until};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -15,12 +15,9 @@ use tokio::time::timeout;
 /// The conventional uid and gid of the unprivileged account.
 const UNPRIVILEGED_ID: u32 = 65_534;
 
-/// Returns whether the test runs as root. Calls [`skip`] if it does not.
-fn require_root() -> bool {
-    rustix::process::geteuid().is_root() || {
-        skip("switching to another user requires root");
-        false
-    }
+#[track_caller]
+fn require_root() {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root to switch to another user");
 }
 
 /// Creates a world-readable directory, so that tests check the permissions of the files inside it.
@@ -40,9 +37,7 @@ fn copy_binary(dir: &Path) -> std::path::PathBuf {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn socket_and_data_directory_are_inaccessible_to_other_users() {
-    if !require_root() {
-        return;
-    }
+    require_root();
     let dir = world_readable_dir();
     let agent = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
     let peer = copy_binary(dir.path());
@@ -116,21 +111,17 @@ async fn redirected_agent_output_contains_no_tokens() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_dumps_no_core_and_cannot_be_inspected() {
+    require_root();
     let dir = world_readable_dir();
-    let drop_privileges = require_root();
     let peer = copy_binary(dir.path());
     let home = dir.path().join("home");
     std::fs::create_dir(&home).unwrap();
-    if drop_privileges {
-        chown(&home, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID)).unwrap();
-    }
+    chown(&home, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID)).unwrap();
     let shell = |script: &str| {
         // Any core file is written to the working directory.
         let mut command = command("sh", &home);
         command.args(["-c", script]);
-        if drop_privileges {
-            command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
-        }
+        command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
         command
     };
     // For comparison, report whether this machine dumps core for an ordinary process.
@@ -148,11 +139,9 @@ async fn agent_dumps_no_core_and_cannot_be_inspected() {
     assert!(core.split_whitespace().filter(|word| *word == "0").count() == 2, "{core}");
     // The kernel makes root the owner of the `/proc` files of a non-dumpable process.
     assert_eq!(std::fs::metadata(agent.proc_path("environ")).unwrap().uid(), 0);
-    if drop_privileges {
-        let mut cat = command("cat", &home);
-        cat.arg(agent.proc_path("environ")).uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
-        assert!(!cat.run().await.success(), "the agent's own user must not be able to read its environment");
-    }
+    let mut cat = command("cat", &home);
+    cat.arg(agent.proc_path("environ")).uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
+    assert!(!cat.run().await.success(), "the agent's own user must not be able to read its environment");
     rustix::process::kill_process(rustix::process::Pid::from_child(&agent.child), rustix::process::Signal::ABORT)
         .unwrap();
     let status = wait_until("the agent exits", async || agent.child.try_wait().unwrap().ok_or("still running")).await;

@@ -10,25 +10,21 @@ mod wait;
 
 pub use wait::{TIMEOUT, wait_until, wait_until_blocking};
 
-/// Reports that a test, or a part of it, cannot run on this machine.
-///
-/// # Panics
-/// Panics if the environment variable `CI` is set, because CI must run every test.
+/// Panics unless `program` is in `PATH`.
 #[track_caller]
-pub fn skip(reason: &str) {
-    assert!(std::env::var_os("CI").is_none(), "tests must not be skipped in CI: {reason}");
-    eprintln!("SKIPPED: {reason}");
-}
-
-/// Returns whether `program` is in `PATH`. Calls [`skip`] if it is not.
-#[track_caller]
-pub fn require_program(program: &str) -> bool {
+pub fn require_program(program: &str) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
-    if !is_installed {
-        skip(&format!("{program} is not in PATH"));
+    assert!(is_installed, "this test needs `{program}` in PATH; `scripts/test` installs it");
+}
+
+/// Returns the value of an environment variable that `scripts/test` sets. Panics if it is missing.
+#[track_caller]
+pub fn require_env_var(name: &str) -> String {
+    match env_var(name) {
+        Some(value) => value,
+        None => panic!("this test needs the environment variable {name}; `scripts/test` sets it"),
     }
-    is_installed
 }
 
 /// Returns the value of an environment variable, unless it is unset or empty.

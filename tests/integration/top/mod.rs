@@ -23,11 +23,9 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Opens a terminal with a shell. Returns `None` if the test is skipped because tmux is missing.
-    fn open(width: u32, height: u32) -> Option<Self> {
-        if !require_program("tmux") {
-            return None;
-        }
+    /// Opens a terminal with a shell.
+    fn open(width: u32, height: u32) -> Self {
+        require_program("tmux");
         let dir = tempfile::tempdir().unwrap();
         let size = [width.to_string(), height.to_string()];
         let working_dir = dir.path().display().to_string();
@@ -46,7 +44,7 @@ impl Terminal {
             "env PS1='$ ' sh",
         ]);
         terminal.wait_until("a prompt", |screen| screen.starts_with('$'));
-        Some(terminal)
+        terminal
     }
 
     fn tmux(&self, args: &[&str]) -> String {
@@ -221,7 +219,7 @@ fn spawn_fake_agent(dir: &Path) -> PathBuf {
 
 #[test]
 fn top_and_tables_match_snapshots() {
-    let Some(terminal) = Terminal::open(110, 40) else { return };
+    let terminal = Terminal::open(110, 40);
     let dir = tempfile::tempdir().unwrap();
     let host = format!("unix://{}", spawn_fake_agent(dir.path()).display());
     terminal.run(&format!("clear; export PEER_HOST={host}; alias p={PEER}; clear"));
@@ -258,7 +256,7 @@ fn top_and_tables_match_snapshots() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn top_shows_live_cluster_and_restores_terminal_on_exit() {
-    let Some(terminal) = Terminal::open(120, 40) else { return };
+    let terminal = Terminal::open(120, 40);
     let demo = start_cluster(2).await;
     let host = format!("unix://{}", demo.socket(1).display());
     tokio::task::block_in_place(|| {

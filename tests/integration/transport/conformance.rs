@@ -19,11 +19,11 @@ fn as_running((node_runtime, node): (NodeRuntime, Node)) -> (Option<NodeRuntime>
 }
 
 impl LoopbackCluster {
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         let founder = founder();
         let identities = [founder.clone(), member_of(&founder), member_of(&founder)];
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        Some(Self { nodes: identities.iter().map(|id| as_running(start_killable(id, loopback()))).collect(), runtime })
+        Self { nodes: identities.iter().map(|id| as_running(start_killable(id, loopback()))).collect(), runtime }
     }
 
     fn index_of(&self, id: peer_model::ids::NodeId) -> usize {
@@ -78,4 +78,4 @@ impl NetDriver for LoopbackCluster {
     }
 }
 
-crate::conformance::conformance_tests!(net, LoopbackCluster::new());
+crate::conformance::conformance_tests!(net, [LoopbackCluster::new()]);

@@ -83,17 +83,17 @@ fn bridges(cluster: &Cluster, node: usize) -> String {
 }
 
 /// Starts two nodes. Node 1 runs the service `web` on the attachable network `front`.
-fn cluster_with_web() -> Option<Cluster> {
-    let cluster = Cluster::up(2)?;
+fn cluster_with_web() -> Cluster {
+    let cluster = Cluster::up(2);
     docker(&cluster, 1, "network create -d overlay --attachable --subnet 10.201.0.0/24 front");
     create_service(&cluster, 1, "web", "--network front");
     cluster.wait_running(2, "web", "1", 1);
-    Some(cluster)
+    cluster
 }
 
 #[test]
 fn standalone_containers_join_an_attachable_network_on_any_node() {
-    let Some(cluster) = cluster_with_web() else { return };
+    let cluster = cluster_with_web();
     let web = cluster.wait_container(1, "web");
     let reach = |name: &str| wait_success(&cluster, 1, &web, &format!("timeout 5 wget -q -O - http://{name}:5000/"));
 
@@ -151,7 +151,7 @@ fn standalone_containers_join_an_attachable_network_on_any_node() {
 
 #[test]
 fn containers_keep_their_dns_settings_and_outside_access() {
-    let Some(cluster) = cluster_with_web() else { return };
+    let cluster = cluster_with_web();
     let dns = OutsideDns::start();
     let outside = dns.0.local_addr().unwrap().ip();
     docker(&cluster, 1, "network create -d overlay --internal back");
@@ -178,7 +178,7 @@ fn containers_keep_their_dns_settings_and_outside_access() {
 
 #[test]
 fn tasks_use_node_local_networks_and_report_chosen_ports() {
-    let Some(cluster) = cluster_with_web() else { return };
+    let cluster = cluster_with_web();
     for node in [1, 2] {
         docker(&cluster, node, &format!("network create --config-only --subnet 10.202.{node}.0/24 conf"));
     }
@@ -219,7 +219,7 @@ fn tasks_use_node_local_networks_and_report_chosen_ports() {
 
 #[test]
 fn overlapping_subnet_replaces_a_leftover_bridge_but_not_a_route() {
-    let Some(cluster) = Cluster::up(1) else { return };
+    let cluster = Cluster::up(1);
     let run = format!("run --rm --network front {} true", busybox_image());
     docker(&cluster, 1, "network create -d overlay --attachable --subnet 10.201.0.0/24 front");
     cluster.wait_until(1, "the network has its subnet", || try_docker(&cluster, 1, &run).status.success());

@@ -9,7 +9,7 @@ use std::fs;
 
 #[test]
 fn benchmark_measures_both_orchestrators_and_writes_reports() {
-    let Some((slot, peer)) = LabSlot::acquire_with_peer() else { return };
+    let (slot, peer) = LabSlot::acquire_with_peer();
     let dir = slot.dir.clone();
     let docs = tempfile::tempdir().unwrap();
     fs::write(docs.path().join("benchmarks.md"), "# Benchmarks\n\nwritten by hand\n").unwrap();

@@ -53,7 +53,8 @@ fn visit(machines: &Fixture, node: usize) -> u64 {
 fn book_leads_from_fresh_machines_to_https_upgrade_and_restore() {
     let programs = IMAGES.map(|(program, _)| program);
     // Machine 4 is the workstation of the quick start, and later receives the backup.
-    let Some(machines) = build_images(&programs).and_then(|()| Fixture::up(4)) else { return };
+    build_images(&programs);
+    let machines = Fixture::up(4);
     let release = machines.release();
     std::thread::scope(|scope| {
         for node in 1..=4 {

@@ -27,7 +27,7 @@ const SHARE_SAMPLE: usize = 600;
 
 #[test]
 fn bad_releases_are_rolled_back_and_good_release_fails_no_request() {
-    let Some(cluster) = Cluster::up(NODES) else { return };
+    let cluster = Cluster::up(NODES);
     let publish = format!("published={PORT},target=5000,protocol=http");
     let create = format!("service create -q --name web --replicas {REPLICAS} --publish {publish} --env DELAY_MS=20");
     cluster.peer(1, &words(&format!("{create} --update-monitor 500ms --rollback-monitor 500ms {}", image("1"))));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 #[test]
 fn invariants_hold_with_fixed_seed() {
-    let Some((slot, peer)) = LabSlot::acquire_with_peer() else { return };
+    let (slot, peer) = LabSlot::acquire_with_peer();
     let dir = slot.dir.clone();
     let config = ChaosConfig { dir, peer, nodes: 5, duration: Duration::from_secs(60), seed: 1, artifacts_dir: None };
     let outcome = run(&config).unwrap();

@@ -147,9 +147,7 @@ fn run_suggested_commands(demo: &Demo) {
 #[test]
 #[cfg(target_os = "linux")]
 fn demo_commands_work_on_built_in_engine() {
-    if require_peer().is_none() {
-        return;
-    }
+    require_peer();
     let demo = Demo::start("demo", &["env"]);
     run_suggested_commands(&demo);
     demo.stop();
@@ -158,9 +156,7 @@ fn demo_commands_work_on_built_in_engine() {
 #[test]
 #[cfg(target_os = "linux")]
 fn agents_exit_when_demo_is_killed() {
-    if require_peer().is_none() {
-        return;
-    }
+    require_peer();
     let mut demo = Demo::start("demo", &["env"]);
     let dir = demo.dir();
     assert_eq!(agents_in(&dir).len(), 4);
@@ -173,7 +169,7 @@ fn agents_exit_when_demo_is_killed() {
 
 #[test]
 fn demo_commands_work_on_docker_engine() {
-    let Some((_slot, _)) = LabSlot::acquire_with_peer() else { return };
+    let (_slot, _) = LabSlot::acquire_with_peer();
     let dir = PathBuf::from(format!("/tmp/pd{}", std::process::id()));
     let mut lab = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: None }).unwrap();
     let socket = dir.join("1/docker.sock").display().to_string();

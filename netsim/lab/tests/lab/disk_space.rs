@@ -25,7 +25,7 @@ fn pull_for_service(cluster: &Cluster, name: &str, image: &str) -> String {
 
 #[test]
 fn full_disk_removes_only_unused_pulled_images_and_stops_new_tasks() {
-    let Some(cluster) = Cluster::up(2) else { return };
+    let cluster = Cluster::up(2);
     cluster.lab.stop_engine(2).unwrap();
     let root = cluster.lab.shrink_engine_disk(2, DISK_MIB).unwrap().display().to_string();
     cluster.lab.start_engine(2).unwrap();

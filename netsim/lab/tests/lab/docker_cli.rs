@@ -34,10 +34,10 @@ struct DockerCli {
 }
 
 impl DockerCli {
-    fn start(nodes: usize) -> Option<Self> {
-        let (slot, peer) = LabSlot::acquire_with_peer()?;
+    fn start(nodes: usize) -> Self {
+        let (slot, peer) = LabSlot::acquire_with_peer();
         let lab = Lab::up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap();
-        Some(Self { lab, dir: tempfile::tempdir().unwrap(), _slot: slot })
+        Self { lab, dir: tempfile::tempdir().unwrap(), _slot: slot }
     }
 
     fn command(&self, socket: &Path, args: &str) -> (bool, String) {
@@ -77,7 +77,7 @@ fn greeting(node: usize) -> String {
 
 #[test]
 fn stack_deploys_updates_and_is_removed_completely() {
-    let Some(cli) = DockerCli::start(2) else { return };
+    let cli = DockerCli::start(2);
     let stack = STACK.replace("IMAGE", &image("1"));
     for (name, content) in [("compose.yml", stack.as_str()), ("token", "hunter2"), ("motd", "hello")] {
         fs::write(cli.dir.path().join(name), content).unwrap();
@@ -141,7 +141,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
 /// `docker` CLI.
 #[test]
 fn host_network_devices_and_templates_reach_containers() {
-    let Some(cli) = DockerCli::start(2) else { return };
+    let cli = DockerCli::start(2);
     cli.wait_for_output(1, "node ls", |table| table.matches(" Ready ").count() == 2);
     fs::write(cli.dir.path().join("app"), r#"{{.Service.Name}} on {{.Node.Hostname}} {{secret "token"}}"#).unwrap();
     fs::write(cli.dir.path().join("token"), "hunter2").unwrap();

@@ -46,7 +46,7 @@ fn apply_fix(cluster: &Cluster, node: usize, report: &Value, finding: usize) {
 #[test]
 fn doctor_reports_each_fault_and_nothing_in_healthy_cluster() {
     let options = AgentOptions { adjustable_clocks: true, ..AgentOptions::default() };
-    let Some(cluster) = Cluster::bring_up(3, |config| Lab::up_with(config, options)) else { return };
+    let cluster = Cluster::bring_up(3, |config| Lab::up_with(config, options));
     let lab = &cluster.lab;
     cluster.wait_voters(1, 3);
     expect(&cluster, 1, &[]);

@@ -1,8 +1,8 @@
 //! Deploys the stack files in `examples/` on three nodes, with real programs in stand-in images.
 
-use crate::support::{Cluster, get, skip};
+use crate::support::{Cluster, get};
 use netsim_lab::load::{Load, LoadConfig, Mode};
-use netsim_lab::{Lab, address, example_images, image};
+use netsim_lab::{address, example_images, image};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,13 +12,9 @@ use std::time::Duration;
 pub const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
 const NODES: [usize; 3] = [1, 2, 3];
 
-/// Builds the images. Skips the test and returns `None` if that is not possible.
-pub fn build_images(names: &[&str]) -> Option<()> {
-    let built = match Lab::missing_prerequisite() {
-        Some(reason) => Err(reason),
-        None => example_images::build(names).map_err(|error| error.to_string()),
-    };
-    built.map_err(|reason| skip(&format!("cannot build the images {names:?}: {reason}"))).ok()
+/// Builds the images that are not cached.
+pub fn build_images(names: &[&str]) {
+    example_images::build(names).unwrap();
 }
 
 /// Returns the shell assignments that select these stand-in images in a stack file.
@@ -38,7 +34,8 @@ fn deploy(cluster: &Cluster, example: &str, variables: &str) {
 #[test]
 fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
     const IMAGES: [&str; 4] = ["nginx", "python", "postgres", "redis"];
-    let Some(cluster) = build_images(&IMAGES).and_then(|()| Cluster::up(3)) else { return };
+    build_images(&IMAGES);
+    let cluster = Cluster::up(3);
     example_images::import(&cluster.lab, &NODES, &["nginx", "python"]).unwrap();
     example_images::import(&cluster.lab, &[1], &["postgres", "redis"]).unwrap();
     cluster.run(1, "peer node update --label-add data=true node1 && echo s3cret | peer secret create db_password -");
@@ -89,7 +86,8 @@ fn three_tier_stack_fails_no_request_during_update_drain_and_agent_restarts() {
 #[test]
 fn three_tier_stack_runs_on_fresh_machines_after_restore() {
     const IMAGES: [&str; 4] = ["nginx", "python", "postgres", "redis"];
-    let Some(cluster) = build_images(&IMAGES).and_then(|()| Cluster::up(2)) else { return };
+    build_images(&IMAGES);
+    let cluster = Cluster::up(2);
     example_images::import(&cluster.lab, &[1, 2], &["nginx", "python"]).unwrap();
     example_images::import(&cluster.lab, &[2], &["postgres", "redis"]).unwrap();
     cluster.run(1, "peer node update --label-add data=true node2 && echo s3cret | peer secret create db_password -");
@@ -130,7 +128,8 @@ fn three_tier_stack_runs_on_fresh_machines_after_restore() {
 #[test]
 fn traefik_and_prometheus_discover_and_reach_tasks_on_all_nodes() {
     const IMAGES: [&str; 4] = ["traefik", "whoami", "prometheus", "node-exporter"];
-    let Some(cluster) = build_images(&IMAGES).and_then(|()| Cluster::up(3)) else { return };
+    build_images(&IMAGES);
+    let cluster = Cluster::up(3);
     example_images::import(&cluster.lab, &NODES, &IMAGES).unwrap();
     deploy(&cluster, "traefik", &image_variables(&IMAGES));
     deploy(&cluster, "prometheus", &image_variables(&IMAGES));
@@ -209,7 +208,8 @@ fn discover_targets(cluster: &Cluster, cli: &str, socket: &Path) -> Vec<String> 
 
 #[test]
 fn prometheus_discovers_same_targets_as_on_swarm() {
-    let Some(cluster) = build_images(&["prometheus"]).and_then(|()| Cluster::up(2)) else { return };
+    build_images(&["prometheus"]);
+    let cluster = Cluster::up(2);
     example_images::import(&cluster.lab, &[1], &["prometheus"]).unwrap();
     cluster.run(1, &format!("docker swarm init --advertise-addr {}", address(1)));
     let token = cluster.run(1, "docker swarm join-token -q worker");

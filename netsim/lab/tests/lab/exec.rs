@@ -13,7 +13,7 @@ type Check = fn(&Cluster);
 
 #[test]
 fn task_containers_are_reachable_from_other_nodes() {
-    let Some(cluster) = Cluster::up(3) else { return };
+    let cluster = Cluster::up(3);
     let script = "sh -c 'echo started; touch /log; exec tail -f /log'";
     let create = "peer service create -d --stop-grace-period 1s -e TOKEN=hunter2 --name";
     let image = busybox_image();

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 #[test]
 fn update_continues_when_leader_is_killed() {
-    let Some(cluster) = Cluster::up(4) else { return };
+    let cluster = Cluster::up(4);
     let old_leader = cluster.leader(1).expect("the cluster should have a leader");
     let [a, b, c] = [1, 2, 3, 4].into_iter().filter(|n| *n != old_leader).collect::<Vec<_>>()[..] else { panic!() };
     // Keep `greeters` off the leader, so that only the update replaces its tasks. `local` runs on
@@ -54,7 +54,7 @@ fn update_continues_when_leader_is_killed() {
 
 #[test]
 fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
-    let Some(cluster) = Cluster::up(3) else { return };
+    let cluster = Cluster::up(3);
     cluster.create(2, "greeters", 9000, &["--replicas", "5"]);
     cluster.wait_running(1, "greeters", "1", 5);
     let original_containers: Vec<_> = [1, 2].map(|node| cluster.containers(node, "greeters")).into();
@@ -91,7 +91,7 @@ fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
 /// unreachable.
 #[test]
 fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
-    let Some(cluster) = Cluster::up(3) else { return };
+    let cluster = Cluster::up(3);
     cluster.wait_voters(1, 3);
     cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
     cluster.wait_running(1, "once", "1", 1);
@@ -126,7 +126,7 @@ fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
 
 #[test]
 fn locked_agent_leaves_containers_and_network_alone() {
-    let Some(cluster) = Cluster::up(2) else { return };
+    let cluster = Cluster::up(2);
     cluster.create(1, "greeters", 9000, &["--mode", "global"]);
     cluster.wait_running(1, "greeters", "1", 2);
     cluster.peer(2, &["cluster", "settings", "--autolock", "on"]);
@@ -156,7 +156,7 @@ fn locked_agent_leaves_containers_and_network_alone() {
 
 /// Runs one scenario of `lab faults`, with few repetitions, and checks that it passes.
 fn assert_scenario_passes(scenario: Scenario, old_binary: Option<PathBuf>) {
-    let Some((slot, peer)) = LabSlot::acquire_with_peer() else { return };
+    let (slot, peer) = LabSlot::acquire_with_peer();
     let dir = slot.dir.clone();
     let results =
         run(&FaultsConfig { dir, peer, seed: 1, times: 20, old_binary, artifacts_dir: None }, &[scenario]).unwrap();
@@ -182,7 +182,7 @@ fn invariants_hold_when_agents_are_upgraded_and_downgraded_under_load() {
 
 #[test]
 fn acknowledged_write_survives_loss_of_receiving_node_and_one_other() {
-    let Some(cluster) = Cluster::up(5) else { return };
+    let cluster = Cluster::up(5);
     cluster.wait_voters(1, 5);
     let mut written = Vec::new();
     for (round, victims) in [[1, 2], [2, 4], [5, 3], [4, 1]].into_iter().enumerate() {

@@ -65,7 +65,7 @@ fn set_throttled(cluster: &Cluster, node: usize, is_throttled: bool) {
 
 #[test]
 fn images_reach_all_nodes_without_a_registry() {
-    let Some(cluster) = Cluster::up(4) else { return };
+    let cluster = Cluster::up(4);
     cluster.peer(1, &["node", "demote", "node4"]);
     pinned_image_comes_from_a_node_when_the_registry_is_down(&cluster);
     pushed_image_runs_updates_and_rolls_back(&cluster);
@@ -220,7 +220,7 @@ fn interrupted_transfers_leave_no_image_and_fetch_continues_elsewhere(cluster: &
 #[test]
 #[ignore = "a benchmark"]
 fn benchmark_push_against_registry() {
-    let Some(cluster) = Cluster::up(4) else { return };
+    let cluster = Cluster::up(4);
     let status_file = |node: usize| format!("/proc/{}/status", cluster.lab.agent_pid(node).unwrap());
     let peak_mebibytes = |node: usize| {
         let status = std::fs::read_to_string(status_file(node)).unwrap();

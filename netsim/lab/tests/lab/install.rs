@@ -68,7 +68,7 @@ fn uninstall(machines: &Fixture, node: usize, binary: &str) {
 
 #[test]
 fn tarball_and_package_install_start_upgrade_under_load_and_uninstall() {
-    let Some(machines) = Fixture::up(3) else { return };
+    let machines = Fixture::up(3);
     (1..=3).for_each(|node| machines.copy_release(node));
     for (node, file, binary) in INSTALLATIONS {
         install(&machines, node, file, binary);

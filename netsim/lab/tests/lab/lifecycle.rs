@@ -15,7 +15,7 @@ fn service_lifecycle_works_with_userspace_mesh() {
 }
 
 fn run_service_lifecycle(mesh: &str) {
-    let Some(cluster) = Cluster::up_with_mesh(4, mesh) else { return };
+    let cluster = Cluster::up_with_mesh(4, mesh);
     cluster.create(2, "greeters", 9000, &[]);
     for node in 1..=4 {
         assert!(cluster.wait_response(node, 9000).starts_with("Hello from greeter 1 "), "node {node}");

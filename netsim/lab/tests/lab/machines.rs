@@ -1,6 +1,6 @@
 //! Shared helpers for the tests that run on [`Machines`].
 
-use crate::support::{LabSlot, TIMEOUT, skip};
+use crate::support::{LabSlot, TIMEOUT};
 use netsim_lab::machines::Machines;
 use netsim_lab::{Lab, wait_until};
 use std::path::{Path, PathBuf};
@@ -17,14 +17,10 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Boots the machines. Skips the test if this host cannot run them.
-    pub fn up(count: usize) -> Option<Self> {
-        if let Some(reason) = Machines::missing_prerequisite() {
-            skip(&format!("machines cannot run: {reason}"));
-            return None;
-        }
-        let (slot, peer) = LabSlot::acquire_with_peer()?;
-        Some(Self { machines: Machines::up(slot.dir.clone(), count).unwrap(), peer, slot })
+    /// Boots the machines.
+    pub fn up(count: usize) -> Self {
+        let (slot, peer) = LabSlot::acquire_with_peer();
+        Self { machines: Machines::up(slot.dir.clone(), count).unwrap(), peer, slot }
     }
 
     pub fn lab(&self) -> &Lab {

@@ -1,7 +1,7 @@
 //! Tests on real agents and Docker Engines. Most need root and `dockerd`.
 //!
-//! A test that cannot run prints `SKIPPED`, or fails if the environment variable `CI` is set. The
-//! tests do not build `peer`. They use the binary in the same target directory, or `PEER_BIN`.
+//! A test that cannot run fails. The tests do not build `peer`. They use the binary in the same
+//! target directory, or `PEER_BIN`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests use real clocks and files")]
 

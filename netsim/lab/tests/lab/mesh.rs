@@ -21,8 +21,7 @@ const MAX_DURATION: Duration = Duration::from_secs(20);
 /// A deregistered replica is stopped once its UDP flows have been idle for three seconds.
 const FLOW_IDLE_WAIT: Duration = Duration::from_millis(3_200);
 
-fn assert_no_request_fails(cluster: Option<Cluster>, tag: &str, selected: &[LoadScenario]) {
-    let Some(cluster) = cluster else { return };
+fn assert_no_request_fails(cluster: Cluster, tag: &str, selected: &[LoadScenario]) {
     let config = ScenarioConfig {
         tag: tag.to_owned(),
         clients: 2,
@@ -52,8 +51,7 @@ fn assert_no_request_fails(cluster: Option<Cluster>, tag: &str, selected: &[Load
 
 /// Checks that no UDP datagram is lost during changes. Also checks that IPv6 clients reach the
 /// IPv4-only containers.
-fn assert_no_datagram_is_lost(cluster: Option<Cluster>) {
-    let Some(cluster) = cluster else { return };
+fn assert_no_datagram_is_lost(cluster: Cluster) {
     let run = |node: usize, command: &str| {
         let argv: Vec<String> = command.split(' ').map(str::to_owned).collect();
         assert!(cluster.lab.exec(node, &argv).unwrap().status.success(), "{command}");
@@ -156,7 +154,7 @@ fn userspace_mesh_balances_udp_and_loses_nothing_during_update() {
 /// Without the kernel data plane, no rules would filter the traffic from the ingress network.
 #[test]
 fn node_with_userspace_mesh_has_no_ingress_address() {
-    let Some(cluster) = Cluster::up_with_mesh(1, "userspace") else { return };
+    let cluster = Cluster::up_with_mesh(1, "userspace");
     cluster.create(1, "web", 9_062, &[]);
     cluster.wait_response(1, 9_062);
     let output = cluster.lab.exec(1, &["ip", "addr", "show", "peer-ingress"].map(str::to_owned)).unwrap();
@@ -180,7 +178,7 @@ fn no_request_fails_while_services_scale_and_update_and_agents_restart() {
 
 #[test]
 fn direct_ports_bypass_ingress_network_and_fail_no_request() {
-    let Some(cluster) = Cluster::up(3) else { return };
+    let cluster = Cluster::up(3);
     let refused = cluster.try_peer(1, &["network", "settings", "--direct-ports", "on"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("direct ports are not encrypted"), "{refused:?}");
     cluster.peer(1, &["network", "settings", "--encryption", "off", "--direct-ports", "on"]);
@@ -192,7 +190,7 @@ fn direct_ports_bypass_ingress_network_and_fail_no_request() {
     let responses: BTreeSet<String> = (0..4).map(|_| get(1, 9_063).unwrap()).collect();
     assert_eq!(responses.len(), 2, "both replicas should respond: {responses:?}");
     cluster.peer(1, &["service", "rm", "direct"]);
-    assert_no_request_fails(Some(cluster), "1", &[LoadScenario::StopFirst]);
+    assert_no_request_fails(cluster, "1", &[LoadScenario::StopFirst]);
 }
 
 /// Uses the userspace data plane. Only keep-alive requests on the layer 4 port may fail.
@@ -209,7 +207,7 @@ fn no_avoidable_failure_when_replicas_exit_immediately() {
 /// request on another replica. The kernel keeps forwarding while its agent is dead.
 #[test]
 fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
-    let Some(cluster) = Cluster::up(3) else { return };
+    let cluster = Cluster::up(3);
     let config = ScenarioConfig {
         tag: "1".to_owned(),
         clients: 2,
@@ -237,7 +235,7 @@ fn faults_fail_requests_only_on_tcp_port_when_node_is_lost() {
 /// A firewall drops the tunnel's packets to node 2, but lets the agents' QUIC packets pass.
 #[test]
 fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
-    let Some(cluster) = Cluster::up_with_mesh(3, "kernel") else { return };
+    let cluster = Cluster::up_with_mesh(3, "kernel");
     cluster.create(1, "everywhere", 9_060, &["--mode", "global"]);
     cluster.create(1, "pinned", 9_061, &["--constraint", "node.hostname==node2"]);
     let wait_for_routes = |service: &str, path: &str, replicas: usize| {
@@ -280,7 +278,7 @@ fn requests_succeed_and_status_names_node_when_its_tunnel_is_blocked() {
 /// volume and a named one, because only a real engine has volumes.
 #[test]
 fn large_range_keeps_the_leader_and_scaling_to_zero_deletes_only_anonymous_volumes() {
-    let Some(cluster) = Cluster::up_with_mesh(3, "kernel") else { return };
+    let cluster = Cluster::up_with_mesh(3, "kernel");
     cluster.wait_voters(1, 3);
     let term = || cluster.peer(1, &["status", "--format", "{{.Leader.Term}}"]);
     let term_before = term();

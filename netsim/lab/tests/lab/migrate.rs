@@ -199,7 +199,8 @@ fn deploy_on_swarm(machines: &Machines) {
 
 #[test]
 fn swarm_migrates_with_its_data_and_survives_failure_kill_and_revert() {
-    let Some(cluster) = build_images(&IMAGES).and_then(|()| Cluster::up(3)) else { return };
+    build_images(&IMAGES);
+    let cluster = Cluster::up(3);
     let machines = Machines(cluster);
     let cluster = &machines.0;
     deploy_on_swarm(&machines);

@@ -11,7 +11,7 @@ fn documented_command() -> String {
 
 #[test]
 fn agents_in_containers_serve_secret_over_cluster_network() {
-    let Some(machines) = Fixture::up(2) else { return };
+    let machines = Fixture::up(2);
     let peer = |node, args: &str| machines.run(node, &format!("docker exec -i peer peer {args}"));
     let prints =
         |node, script: &str, text: &str| String::from_utf8_lossy(&machines.try_run(node, script).stdout).contains(text);

@@ -23,7 +23,7 @@ fn agents_in(dir: &Path) -> usize {
 
 #[test]
 fn scale_benchmark_fills_every_table() {
-    let Some(peer) = require_peer() else { return };
+    let peer = require_peer();
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("scale.json");
     let sizes = "--tasks 10 --drained-tasks 10 --services 10 --nodes 3 --idle 2 --time-limit 60 --json";
@@ -49,7 +49,7 @@ fn scale_benchmark_fills_every_table() {
 
 #[test]
 fn scale_benchmark_leaves_nothing_when_killed() {
-    let Some(peer) = require_peer() else { return };
+    let peer = require_peer();
     let dir = tempfile::tempdir().unwrap();
     let mut benchmark = scale(dir.path(), &peer, "idle --nodes 3").stderr(Stdio::null()).spawn().unwrap();
     let started = wait_until("three agents run", TIMEOUT, || agents_in(dir.path()) == 3);

@@ -31,7 +31,7 @@ fn assert_blocked(node: usize) {
 
 #[test]
 fn operator_firewall_rules_come_before_mesh_rule() {
-    let Some(cluster) = Cluster::up_with_mesh(2, "kernel") else { return };
+    let cluster = Cluster::up_with_mesh(2, "kernel");
     cluster.create(1, "web", PORT, &["--mode", "global"]);
     cluster.wait_running(1, "web", "1", 2);
     for node in [1, 2] {
@@ -67,7 +67,7 @@ fn operator_firewall_rules_come_before_mesh_rule() {
 
 #[test]
 fn security_options_restrict_containers() {
-    let Some(cluster) = Cluster::up(1) else { return };
+    let cluster = Cluster::up(1);
     let profile = cluster.lab.config.dir.join("seccomp.json");
     let rule = r#"{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}"#;
     std::fs::write(&profile, format!(r#"{{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{rule}]}}"#)).unwrap();

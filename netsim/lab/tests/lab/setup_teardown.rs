@@ -42,7 +42,7 @@ fn sh(command: &str) -> String {
 
 #[test]
 fn detached_lab_can_be_controlled_and_removed_by_another_process() {
-    let Some(slot) = LabSlot::acquire() else { return };
+    let slot = LabSlot::acquire();
     let dir = dir("a");
     Lab::up(LabConfig { nodes: 2, dir: dir.clone(), peer: None }).unwrap().detach();
 
@@ -92,7 +92,7 @@ fn detached_lab_can_be_controlled_and_removed_by_another_process() {
 
 #[test]
 fn nothing_is_left_when_creator_is_killed() {
-    let Some(slot) = LabSlot::acquire() else { return };
+    let slot = LabSlot::acquire();
     // Send the signal either immediately or while the engines are starting.
     for (signal, late) in [("INT", false), ("INT", true), ("KILL", true)] {
         println!("SIG{signal}, late: {late}");
@@ -116,7 +116,7 @@ fn nothing_is_left_when_creator_is_killed() {
 
 #[test]
 fn orphaned_lab_is_removed_by_next_lab() {
-    let Some(slot) = LabSlot::acquire() else { return };
+    let slot = LabSlot::acquire();
     let up = |dir: &Path, nodes| Lab::up(LabConfig { nodes, dir: dir.to_owned(), peer: None });
     for dir_deleted in [false, true] {
         println!("directory deleted: {dir_deleted}");
@@ -137,7 +137,7 @@ fn orphaned_lab_is_removed_by_next_lab() {
 
 #[test]
 fn nothing_is_left_when_up_fails() {
-    let Some(slot) = LabSlot::acquire() else { return };
+    let slot = LabSlot::acquire();
     let dir = dir("f");
     let Err(error) = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: Some("/bin/false".into()) }) else {
         panic!()
@@ -149,7 +149,7 @@ fn nothing_is_left_when_up_fails() {
 
 #[test]
 fn foreign_resources_are_not_removed() {
-    let Some(_slot) = LabSlot::acquire() else { return };
+    let _slot = LabSlot::acquire();
     // Use the highest node number, so that a leftover from this test cannot block other tests.
     let (foreign, dir) = (namespace(NODES_MAX), dir("s"));
     let config = || LabConfig { nodes: NODES_MAX, dir: dir.clone(), peer: None };

@@ -31,7 +31,7 @@ for dir in next broken; do (cd $dir && sha256sum peer* >SHA256SUMS); done"#;
 
 #[test]
 fn cluster_is_created_used_and_upgraded_over_ssh() {
-    let Some(machines) = Fixture::up(4) else { return };
+    let machines = Fixture::up(4);
     machines.copy_release(WORKSTATION);
     machines.run(WORKSTATION, "sh release/install.sh release/*.tar.gz");
     failed_checks_change_nothing(&machines);

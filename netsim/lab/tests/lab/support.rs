@@ -21,20 +21,11 @@ pub fn peer_binary() -> PathBuf {
     test.ancestors().nth(2).unwrap().join("peer")
 }
 
-/// Reports that a test cannot run on this machine. Panics in CI, where every test must run.
-pub fn skip(reason: &str) {
-    assert!(std::env::var_os("CI").is_none(), "the test cannot run, but CI is set: {reason}");
-    eprintln!("SKIPPED: {reason}");
-}
-
-/// Returns the `peer` binary. Skips the test if it is not built.
-pub fn require_peer() -> Option<PathBuf> {
+/// Returns the `peer` binary. Panics if it is not built.
+pub fn require_peer() -> PathBuf {
     let peer = peer_binary();
-    if !peer.exists() {
-        skip(&format!("{} is not built", peer.display()));
-        return None;
-    }
-    Some(peer)
+    assert!(peer.exists(), "{} is not built; `scripts/test lab` builds it", peer.display());
+    peer
 }
 
 /// The right to start a lab. A machine can run only one lab at a time.
@@ -46,12 +37,11 @@ pub struct LabSlot {
 }
 
 impl LabSlot {
-    /// Waits until no lab exists. Skips the test if this machine cannot run a lab.
-    pub fn acquire() -> Option<Self> {
+    /// Waits until no lab exists.
+    pub fn acquire() -> Self {
         static LOCK: Mutex<()> = Mutex::new(());
         if let Some(reason) = Lab::missing_prerequisite() {
-            skip(&format!("the lab cannot run: {reason}"));
-            return None;
+            panic!("the lab cannot run: {reason}");
         }
         let lock = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         // If the runner killed an earlier test, its watchdog may still be tearing down that lab.
@@ -61,13 +51,13 @@ impl LabSlot {
         });
         is_free.unwrap_or_else(|error| panic!("{error}; the host has these resources:\n{}", host_resources()));
         let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-        Some(Self { dir, resources_before: host_resources(), _lock: lock })
+        Self { dir, resources_before: host_resources(), _lock: lock }
     }
 
     /// Like [`LabSlot::acquire`], and also returns the `peer` binary.
-    pub fn acquire_with_peer() -> Option<(Self, PathBuf)> {
-        let peer = require_peer()?;
-        Some((Self::acquire()?, peer))
+    pub fn acquire_with_peer() -> (Self, PathBuf) {
+        let peer = require_peer();
+        (Self::acquire(), peer)
     }
 
     /// Checks that the host has the same resources as before the test.
@@ -101,22 +91,22 @@ pub struct TaskRow {
 }
 
 impl Cluster {
-    /// Starts a cluster. Skips the test if this machine cannot run a lab.
-    pub fn up(nodes: usize) -> Option<Self> {
+    /// Starts a cluster.
+    pub fn up(nodes: usize) -> Self {
         Self::bring_up(nodes, Lab::up)
     }
 
     /// Like `up`, with the given data plane for the mesh.
-    pub fn up_with_mesh(nodes: usize, mesh: &str) -> Option<Self> {
+    pub fn up_with_mesh(nodes: usize, mesh: &str) -> Self {
         Self::bring_up(nodes, |config| Lab::up_with_mesh(config, mesh))
     }
 
     /// Like `up`, with a function that starts the lab.
-    pub fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Option<Self> {
-        let (slot, peer) = LabSlot::acquire_with_peer()?;
+    pub fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Self {
+        let (slot, peer) = LabSlot::acquire_with_peer();
         let cluster = Self { lab: up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap(), slot };
         cluster.wait_ready(1, nodes);
-        Some(cluster)
+        cluster
     }
 
     pub fn peer(&self, node: usize, args: &[&str]) -> String {

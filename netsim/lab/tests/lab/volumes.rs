@@ -71,7 +71,8 @@ fn file_attributes(cluster: &Cluster, node: usize) -> String {
 
 #[test]
 fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redeploy() {
-    let Some(cluster) = build_images(&["postgres"]).and_then(|()| Cluster::up(3)) else { return };
+    build_images(&["postgres"]);
+    let cluster = Cluster::up(3);
     example_images::import(&cluster.lab, &[1, 2, 3], &["postgres"]).unwrap();
     let mut db = Database { cluster: &cluster, rows: 0 };
     let set_availability =
@@ -158,7 +159,7 @@ fn postgres_keeps_every_row_through_update_restart_drain_moves_backup_and_redepl
 #[ignore = "a benchmark"]
 fn benchmark_move_against_tar_over_tcp() {
     const MEBIBYTES: u32 = 1_024;
-    let Some(cluster) = Cluster::up(2) else { return };
+    let cluster = Cluster::up(2);
     cluster.run(1, "head -c 1024 /dev/zero | peer volume import bench -");
     let source = volume_dir(&cluster, 1, "bench");
     cluster.run(1, &format!("head -c {MEBIBYTES}M /dev/urandom | split -b 16M - {source}/part && sync"));

@@ -36,15 +36,9 @@ impl Server {
     }
 }
 
-async fn start() -> Option<Server> {
-    match Command::new("docker").arg("--version").output().await {
-        Ok(output) if output.status.success() => Some(Server::start(None).await),
-        _ => {
-            assert!(std::env::var_os("CI").is_none(), "CI must have the Docker CLI");
-            eprintln!("SKIPPED: docker is not in PATH");
-            None
-        }
-    }
+async fn start() -> Server {
+    Command::new("docker").arg("--version").output().await.expect("this test needs `docker` in PATH");
+    Server::start(None).await
 }
 
 /// Returns the fields of the first table row that contains the word `cell`.
@@ -55,7 +49,7 @@ fn row<'a>(table: &'a str, cell: &str) -> Vec<&'a str> {
 
 #[tokio::test]
 async fn node_commands_work() {
-    let Some(server) = start().await else { return };
+    let server = start().await;
     let nodes = server.run("node ls").await;
     assert_eq!(row(&nodes, "node1")[1..], ["*", "node1", "Ready", "Active", "Leader", "28.2.2"]);
     assert_eq!(row(&nodes, "node2")[1..], ["node2", "Ready", "Active", "Reachable", "28.2.2"]);
@@ -79,7 +73,7 @@ async fn node_commands_work() {
 
 #[tokio::test]
 async fn service_commands_work() {
-    let Some(server) = start().await else { return };
+    let server = start().await;
     let services = server.run("service ls").await;
     assert_eq!(row(&services, "web")[1..], ["web", "replicated", "2/2", "greeter:1", "*:30000->5000/tcp"]);
 
@@ -115,7 +109,7 @@ async fn service_commands_work() {
 #[tokio::test]
 async fn service_ps_lists_past_attempts_below_task() {
     use peer_model::task::{PastAttempt, TaskPhase};
-    let Some(server) = start().await else { return };
+    let server = start().await;
     if let Some(status) = &mut server.agent.state.lock().unwrap().tasks[0].status {
         status.past_attempts = vec![PastAttempt {
             attempt: 0,
@@ -136,7 +130,7 @@ async fn service_ps_lists_past_attempts_below_task() {
 
 #[tokio::test]
 async fn version_info_and_swarm_commands_work() {
-    let Some(server) = start().await else { return };
+    let server = start().await;
     assert!(server.run("version").await.contains("0.1.0"));
     let info = server.run("info").await;
     for line in ["Swarm: active", "Managers: 3", "Nodes: 3", "Is Manager: true", "Server Version: 0.1.0"] {
@@ -160,7 +154,7 @@ async fn version_info_and_swarm_commands_work() {
 async fn secret_and_config_commands_work() {
     use peer_model::ids::ObjectId;
     use peer_model::object::ObjectKind;
-    let Some(server) = start().await else { return };
+    let server = start().await;
     server.write_file("token", "not-a-secret");
     for (kind, other) in [("secret", "config"), ("config", "secret")] {
         let id = server.run(&format!("{kind} create --label a=b token token")).await;
@@ -201,7 +195,7 @@ async fn secret_and_config_commands_work() {
 
 #[tokio::test]
 async fn network_commands_work() {
-    let Some(server) = start().await else { return };
+    let server = start().await;
     let id = server.run("network create -d overlay --attachable --label a=b front").await;
     assert_eq!(row(&server.run("network ls").await, "front")[1..], ["front", "overlay", "swarm"]);
     assert_eq!(server.run("network inspect --format {{.Id}} front").await, id);
@@ -244,7 +238,7 @@ configs: {motd: {file: ./motd}}
 
 #[tokio::test]
 async fn stack_commands_work() {
-    let Some(server) = start().await else { return };
+    let server = start().await;
     server.write_file("compose.yml", STACK);
     server.write_file("token", "not-a-secret");
     server.write_file("motd", "hello");
@@ -280,7 +274,7 @@ async fn stack_commands_work() {
 
 #[tokio::test]
 async fn service_logs_reports_unreachable_node() {
-    let Some(server) = start().await else { return };
+    let server = start().await;
     let output = server.docker("service logs --timestamps web").await;
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "an unreachable node must not fail the command: {stderr}");

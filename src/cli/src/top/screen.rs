@@ -132,10 +132,7 @@ mod tests {
             screen.draw(&view, &mut UiState::default(), Timestamp::UNIX_EPOCH).unwrap();
             panic!("test panic in raw mode");
         }
-        if Command::new("tmux").arg("-V").output().is_err() {
-            assert!(std::env::var_os("CI").is_none(), "CI must have tmux");
-            return eprintln!("SKIPPED: the terminal panic test requires tmux (apt-get install tmux)");
-        }
+        Command::new("tmux").arg("-V").output().expect("this test needs `tmux` in PATH");
         let dir = tempfile::tempdir().unwrap();
         let tmux = |args: &[&str]| {
             let mut command = Command::new("tmux");

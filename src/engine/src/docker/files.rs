@@ -297,11 +297,7 @@ mod tests {
     #[test]
     fn base_dir_must_be_private_and_in_memory() {
         let user = rustix::process::geteuid().as_raw();
-        let temp_dir = tempfile::tempdir_in("/dev/shm");
-        let Ok(shm) = temp_dir else {
-            assert!(std::env::var_os("CI").is_none(), "CI must have a writable /dev/shm");
-            return eprintln!("SKIPPED: /dev/shm is not writable");
-        };
+        let shm = tempfile::tempdir_in("/dev/shm").expect("this test needs a writable /dev/shm");
         let base = shm.path().join("base");
         ensure_private_dir(shm.path(), &base, user).unwrap();
         ensure_private_dir(shm.path(), &base, user).unwrap();

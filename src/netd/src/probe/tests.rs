@@ -21,13 +21,7 @@ fn connected_namespaces() -> io::Result<(Namespace, Namespace)> {
 
 #[tokio::test]
 async fn prober_reports_a_reduced_mtu_an_outage_and_the_recovery() {
-    let (local, remote) = match connected_namespaces() {
-        Ok(namespaces) => namespaces,
-        Err(error) => {
-            assert!(std::env::var_os("CI").is_none(), "CI must test the prober: {error}");
-            return eprintln!("SKIPPED: the prober was not tested: {error}");
-        }
-    };
+    let (local, remote) = connected_namespaces().expect("this test needs root and `ip`");
     // A veth interface drops packets that exceed its MTU by more than the size of a VLAN tag.
     sh(&remote, "ip link set eth0 mtu 1246").unwrap();
     let node = NodeId::from_u128(2);

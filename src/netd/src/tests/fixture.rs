@@ -29,14 +29,12 @@ pub const PORT: u16 = 80;
 /// The number of the ingress network.
 pub const INGRESS: u8 = 0;
 
-/// Returns true if this machine cannot run routers.
-pub fn must_skip() -> bool {
+/// Panics with the reason if this machine cannot run routers.
+pub fn require_router_support() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let Err(reason) = runtime.block_on(router::check_support()) else { return false };
-    assert!(std::env::var_os("CI").is_none(), "CI must test the router: {reason}");
-    assert!(!matches!(reason, Unavailable::RulesRejected(_)), "{reason}");
-    eprintln!("SKIPPED: the router was not tested: {reason}");
-    true
+    if let Err(reason) = runtime.block_on(router::check_support()) {
+        panic!("this machine cannot test the router: {reason}");
+    }
 }
 
 /// Returns address number `host` on network number `network`.

@@ -46,9 +46,7 @@ fn name(text: &str, addresses: &[Ipv4Addr]) -> Change {
 
 #[test]
 fn traffic_between_nodes_keeps_its_source_on_both_transports() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
     let (one, two) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
     for (transport, kind) in [(Transport::WireGuard, "wireguard"), (Transport::Vxlan, "vxlan")] {
@@ -74,9 +72,7 @@ fn traffic_between_nodes_keeps_its_source_on_both_transports() {
 
 #[test]
 fn peer_that_is_added_late_is_reachable_before_the_handshake_is_retried() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let [mut a, mut b] = Node::pair(Transport::WireGuard);
     let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
     let (peer_a, peer_b) = (b.table.peers[&a.id], a.table.peers[&b.id]);
@@ -91,9 +87,7 @@ fn peer_that_is_added_late_is_reachable_before_the_handshake_is_retried() {
 
 #[test]
 fn connection_to_unreachable_node_is_reset() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
     let (client, local) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
     let remote = add_server(&mut b, &mut a, ip(1, 20));
@@ -109,9 +103,7 @@ fn connection_to_unreachable_node_is_reset() {
 
 #[test]
 fn address_that_moves_to_another_node_is_announced() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);
     let (client, old) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
     client.get(old.ip);
@@ -123,9 +115,7 @@ fn address_that_moves_to_another_node_is_announced() {
 
 #[test]
 fn virtual_ip_balances_over_its_current_backends() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
     let (client, local) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(1, 11)));
     let remote = add_server(&mut b, &mut a, ip(1, 20));
@@ -155,9 +145,7 @@ fn virtual_ip_balances_over_its_current_backends() {
 
 #[test]
 fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let (mut node, service) = (Node::new(1), ip(1, 100));
     node.add_network(1);
     let client = node.add_container(ip(1, 10));
@@ -191,9 +179,7 @@ fn split_virtual_ip_gives_exact_shares_and_keeps_connections() {
 /// agent's restart takes about as long as the tracker waits before it reroutes connections.
 #[test]
 fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let (namespace, returned, removed) = (Namespace::create().unwrap(), ip(1, 11), ip(1, 12));
     let mark = format!("table ip t {{ chain c {{ type filter hook output priority 0; ct mark set {MARK}; }}; }}");
     sh(&namespace, "ip link add lan up type veth peer other; ip link set other up; ip address add 10.1.0.1/24 dev lan");
@@ -217,9 +203,7 @@ fn pending_connection_to_backend_that_has_returned_is_not_rerouted() {
 
 #[test]
 fn new_backend_that_is_not_listening_refuses_no_connection() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let (mut node, service) = (Node::new(1), ip(1, 100));
     node.add_network(1);
     let (client, starting) = (node.add_container(ip(1, 10)), node.add_container(ip(1, 20)));
@@ -236,9 +220,7 @@ fn new_backend_that_is_not_listening_refuses_no_connection() {
 
 #[test]
 fn networks_are_isolated_even_from_forged_sources() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let [mut a, mut b] = Node::pair(Transport::Vxlan);
     let (member, intruder) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut a, &mut b, ip(2, 10)));
     let (local, remote) = (add_server(&mut a, &mut b, ip(1, 11)), add_server(&mut b, &mut a, ip(1, 20)));
@@ -268,9 +250,7 @@ fn networks_are_isolated_even_from_forged_sources() {
 
 #[test]
 fn drain_waits_for_dns_answers_and_active_connections() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::Vxlan), ip(1, 100));
     let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
     a.apply([address(service, Target::Virtual(vec![server.ip])), name("tasks.web", &[server.ip])]);
@@ -295,9 +275,7 @@ fn drain_waits_for_dns_answers_and_active_connections() {
 
 #[test]
 fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let ([mut a, mut b], service) = (Node::pair(Transport::WireGuard), ip(1, 100));
     let (client, server) = (add_server(&mut a, &mut b, ip(1, 10)), add_server(&mut b, &mut a, ip(1, 20)));
     a.apply([address(service, Target::Virtual(vec![server.ip])), name("web", &[service]), name("old", &[service])]);
@@ -352,9 +330,7 @@ fn restarts_of_agent_and_daemon_fail_no_query_or_request() {
 
 #[test]
 fn changes_on_the_node_are_repaired_and_reported() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let mut node = Node::new(1);
     node.apply([Change::Ingress(Some(node.ingress)), name("web", &[ip(1, 100)])]);
     node.add_network(1);
@@ -373,9 +349,7 @@ fn changes_on_the_node_are_repaired_and_reported() {
 
 #[test]
 fn uninstall_and_deleted_data_directory_leave_nothing() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let mut node = Node::new(1);
     node.create_bridge(1);
     sh(&node.namespace, "ip address add 192.168.0.1 dev lo");
@@ -422,9 +396,7 @@ fn uninstall_and_deleted_data_directory_leave_nothing() {
 #[test]
 #[ignore = "benchmark"]
 fn benchmark_5000_services_and_200_networks() {
-    if must_skip() {
-        return;
-    }
+    require_router_support();
     let [mut a, b] = Node::pair(Transport::Vxlan);
     let mut measure = |what: &str, changes: Vec<Change>| -> Duration {
         let started = Instant::now();

@@ -83,7 +83,7 @@ fn measure([client, server]: [(&Namespace, Ipv4Addr); 2], pids: &[u32]) -> [f64;
 #[test]
 #[ignore = "a benchmark"]
 fn userspace_tunnel_is_as_fast_as_wireguard_go() {
-    let Some(lan) = Lan::create() else { return };
+    let lan = Lan::create();
     let ours = lan.add_cluster([Kind::Userspace; 2]);
     let theirs = [3, 4].map(|number| lan.add_node(number, Kind::Userspace));
     let processes = [start_wireguard_go(&theirs[0], &theirs[1]), start_wireguard_go(&theirs[1], &theirs[0])];

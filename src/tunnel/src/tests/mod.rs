@@ -12,7 +12,7 @@ use peer_linux::namespace::Namespace;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
-use testbed::{DEADLINE, Kind, Lan, Node, adding, bind, connect, deliver, path, receive, sh, skip};
+use testbed::{DEADLINE, Kind, Lan, Node, adding, bind, connect, deliver, path, receive, sh};
 
 /// Defines a module that runs each scenario with two kinds of node.
 macro_rules! suite {
@@ -30,9 +30,7 @@ macro_rules! suite {
         #[test]
         #[$attribute]
         fn $scenario() {
-            if let Some(lan) = Lan::create() {
-                super::$scenario(&lan, $kinds);
-            }
+            super::$scenario(&Lan::create(), $kinds);
         }
     )*};
 }
@@ -77,9 +75,6 @@ fn tcp_stream_arrives_intact(lan: &Lan, kinds: [Kind; 2]) {
 }
 
 fn tcp_stream_arrives_without_checksum_offload(lan: &Lan, kinds: [Kind; 2]) {
-    if sh(&lan.0, "command -v ethtool || true").is_empty() {
-        return skip("ethtool is not installed");
-    }
     let nodes = lan.add_cluster(kinds);
     for node in &nodes {
         sh(&node.host, "ethtool -K eth0 tx off rx off");

@@ -28,12 +28,6 @@ pub enum Kind {
     Kernel,
 }
 
-/// Reports that a test cannot run. In CI, the test fails instead.
-pub fn skip(reason: &str) {
-    assert!(std::env::var_os("CI").is_none(), "CI must test the tunnel: {reason}");
-    eprintln!("SKIPPED: the tunnel was not tested: {reason}");
-}
-
 /// Runs a shell script in `namespace` and returns its output.
 pub fn sh(namespace: &Namespace, script: &str) -> String {
     let output = RUNTIME.block_on(tool::run_in(Some(namespace), "sh", &["-e"], script));
@@ -78,17 +72,11 @@ pub fn deliver(from: &UdpSocket, to: &UdpSocket, payload: &[u8]) -> Vec<Vec<u8>>
 pub struct Lan(pub Namespace);
 
 impl Lan {
-    /// Creates the network, or reports that the test is skipped.
-    pub fn create() -> Option<Self> {
-        let namespace = Namespace::create().map_err(|error| error.to_string()).and_then(|namespace| {
-            let script = "ip link add lan up type bridge; nft list ruleset; test -c /dev/net/tun";
-            let result = RUNTIME.block_on(tool::run_in(Some(&namespace), "sh", &["-e"], script));
-            result.map(|_| namespace).map_err(|error| error.to_string())
-        });
-        if let Err(reason) = &namespace {
-            skip(&format!("root, ip, nft and /dev/net/tun are required: {reason}"));
-        }
-        namespace.ok().map(Self)
+    /// Creates the network. Needs root, `ip`, `nft` and `/dev/net/tun`.
+    pub fn create() -> Self {
+        let namespace = Namespace::create().expect("this test needs root");
+        sh(&namespace, "ip link add lan up type bridge; nft list ruleset; test -c /dev/net/tun");
+        Self(namespace)
     }
 
     /// Adds a node without a tunnel. Its firewall admits only the agent's port and replies.

@@ -2,9 +2,8 @@
 
 use super::{Browser, TAB, card_count, dashboard_link};
 use crate::support::cluster::{deploy, start_cluster};
-use crate::support::{http, skip};
+use crate::support::{http, require_env_var};
 use serde_json::json;
-use std::path::Path;
 
 /// Returns the WCAG 2.2 AA violations that a script can detect in the current view: names, roles,
 /// structure, contrast and target sizes.
@@ -94,15 +93,9 @@ async fn accessibility_violations(browser: &Browser) -> Vec<String> {
     violations
 }
 
-/// Returns the source of axe-core, which `scripts/test` downloads. Returns `None` if the file is
-/// missing.
-fn load_axe() -> Option<String> {
-    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("axe").join("package/axe.min.js");
-    let source = std::fs::read_to_string(&path).ok();
-    if source.is_none() {
-        skip(&format!("axe-core is not at {}, so only the built-in rules run", path.display()));
-    }
-    source
+/// Returns the source of axe-core, which `scripts/test` downloads.
+fn load_axe() -> String {
+    std::fs::read_to_string(require_env_var("PEER_TEST_AXE")).unwrap()
 }
 
 /// Returns all violations that axe-core reports, of any impact.
@@ -122,9 +115,7 @@ pub async fn assert_accessible(browser: &Browser, name: &str) {
             "document.getAnimations().every((a) => a.playState !== 'running' || a.animationName !== 'appear')";
         browser.wait_until("the cards to appear", is_settled).await;
         assert_eq!(accessibility_violations(browser).await, Vec::<String>::new(), "{scheme} {name}");
-        if let Some(axe) = &axe {
-            assert_eq!(axe_violations(browser, axe).await, Vec::<String>::new(), "{scheme} {name}");
-        }
+        assert_eq!(axe_violations(browser, &axe).await, Vec::<String>::new(), "{scheme} {name}");
     }
     // At a width of 320 pixels (a small phone, or 400% zoom), only tables may scroll horizontally.
     let phone = json!({"width": 320, "height": 640, "deviceScaleFactor": 1, "mobile": false});
@@ -142,7 +133,7 @@ async fn emulate_scheme(browser: &Browser, scheme: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
-    let Some(browser) = Browser::start(1280, 900).await else { return };
+    let browser = Browser::start(1280, 900).await;
     let demo = start_cluster(2).await;
     deploy(&demo, 2).await;
     let (addr, token) = dashboard_link(&demo, 1);

@@ -163,7 +163,7 @@ async fn serve_fake_dashboard(listener: TcpListener, snapshot: Map<String, Value
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_and_task_states_are_distinguishable_without_colour() {
-    let Some(browser) = Browser::start(1280, 900).await else { return };
+    let browser = Browser::start(1280, 900).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr: SocketAddr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, small_snapshot(), 0));
@@ -224,7 +224,7 @@ async fn node_and_task_states_are_distinguishable_without_colour() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
-    let Some(browser) = Browser::start(1280, 900).await else { return };
+    let browser = Browser::start(1280, 900).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, small_snapshot(), 0));
@@ -254,7 +254,7 @@ async fn followed_logs_are_bounded_and_can_be_paused_and_filtered() {
 /// Timings are printed but not asserted, because the machine may be busy.
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
-    let Some(browser) = Browser::start(1600, 1200).await else { return };
+    let browser = Browser::start(1600, 1200).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr: SocketAddr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, large_snapshot(), TASKS));

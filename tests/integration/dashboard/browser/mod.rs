@@ -27,7 +27,7 @@ async fn expose_model(browser: &Browser) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
-    let Some(browser) = Browser::start(1280, 900).await else { return };
+    let browser = Browser::start(1280, 900).await;
     let demo = start_cluster(3).await;
     let (addr, token) = dashboard_link(&demo, 1);
     browser.open(&format!("http://{addr}/#token={token}")).await;
@@ -227,7 +227,7 @@ async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_reconnects_after_agent_restart() {
-    let Some(browser) = Browser::start(800, 700).await else { return };
+    let browser = Browser::start(800, 700).await;
     let mut demo = start_cluster(2).await;
     let (addr, token) = dashboard_link(&demo, 1);
     demo.configs[1].dashboard = DashboardChoice::On(addr);

@@ -22,7 +22,7 @@ async fn send_requests(addr: SocketAddr) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollout_view_promotes_aborts_and_explains_a_rollback() {
-    let Some(browser) = Browser::start(1280, 900).await else { return };
+    let browser = Browser::start(1280, 900).await;
     let demo = start_cluster(1).await;
     let port = free_port();
     let spec = json!({

@@ -93,15 +93,15 @@ struct Expectations {
 }
 
 impl Pair {
-    /// Starts the lab. Skips the test if this machine cannot run one.
-    pub fn up() -> Option<Self> {
-        let (slot, peer) = LabSlot::acquire_with_peer()?;
+    /// Starts the lab.
+    pub fn up() -> Self {
+        let (slot, peer) = LabSlot::acquire_with_peer();
         let lab = Lab::up_without_agents(LabConfig { nodes: 2, dir: slot.dir.clone(), peer: Some(peer) }).unwrap();
         lab.start_agent_on_standby(2).unwrap();
         let swarm = Server { node: 1, socket: lab.engine_socket(1) };
         let peer = Server { node: 2, socket: lab.socket(2) };
         let comparer = Comparer::new(("node1", "node2"));
-        Some(Self { swarm, peer, lab, slot, comparer, next: Expectations::default(), problems: 0 })
+        Self { swarm, peer, lab, slot, comparer, next: Expectations::default(), problems: 0 }
     }
 
     /// Creates both clusters with the request `body`, and waits until they are ready.

@@ -16,7 +16,7 @@ use serde_json::json;
 
 #[test]
 fn api_responses_match_swarm() {
-    let Some(mut pair) = Pair::up() else { return };
+    let mut pair = Pair::up();
     cluster::standby(&mut pair);
     pair.init(json!({}));
     cluster::system(&mut pair);

@@ -45,8 +45,7 @@ macro_rules! checks {
 }
 
 /// Runs all checks in order, even if one fails.
-fn run(cluster: Option<Cluster>, checks: &[Check]) {
-    let Some(cluster) = cluster else { return };
+fn run(cluster: Cluster, checks: &[Check]) {
     let fixture = Fixture::new(cluster);
     let mut failed = Vec::new();
     for (name, check) in checks {
@@ -207,7 +206,7 @@ fn no_request_between_services_fails_during_planned_changes() {
 
 #[test]
 fn one_node_runs_200_networks() {
-    let Some(cluster) = Cluster::up(1) else { return };
+    let cluster = Cluster::up(1);
     let fixture = Fixture(cluster);
     // Ten services with twenty networks each need fewer containers than one service per network.
     for service in 0..10 {

@@ -43,7 +43,7 @@ impl Totals {
 
 #[test]
 fn split_gives_exact_shares_on_ports_ranges_and_direct_ports() {
-    let Some([node, one, two, three, other, client]) = create_namespaces() else { return };
+    let [node, one, two, three, other, client] = create_namespaces();
     let _replicas =
         [80, 7005].map(|port| [one.replica("one", port), two.replica("two", port), other.replica("other", port)]);
     let mut agent = node.run(Node::start);
@@ -92,7 +92,7 @@ fn split_gives_exact_shares_on_ports_ranges_and_direct_ports() {
 
 #[test]
 fn attempts_and_failures_are_counted_once_across_replacement_and_restart() {
-    let Some([node, one, two, three, other, client]) = create_namespaces() else { return };
+    let [node, one, two, three, other, client] = create_namespaces();
     let _replicas = [one.replica("one", 80), three.replica("three", 80), other.replica("other", 80)];
     let (mut agent, mut totals) = (node.run(Node::start), Totals::default());
     agent.apply_table(1, split_table(WEB, 80, 10, &[ONE], &[OTHER]).into());
@@ -128,7 +128,7 @@ fn attempts_and_failures_are_counted_once_across_replacement_and_restart() {
 
 #[test]
 fn busy_udp_flow_leaves_aborted_canary() {
-    let Some([node, one, two, _, _, client]) = create_namespaces() else { return };
+    let [node, one, two, _, _, client] = create_namespaces();
     let [stable, canary] = [&one, &two].map(|replica| replica.run(|| UdpSocket::bind("0.0.0.0:53").unwrap()));
     let flow = client.run(|| UdpSocket::bind((CLIENT, 0)).unwrap());
     let reaches = |replica: &UdpSocket| {

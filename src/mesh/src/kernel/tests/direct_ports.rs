@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn blocked_direct_port_is_reported_and_bypassed_until_it_opens() {
     // The third container's namespace stands for the other node's own address.
-    let Some([node, _, _, peer, other, client]) = create_namespaces() else { return };
+    let [node, _, _, peer, other, client] = create_namespaces();
     let _replicas = [peer.replica("direct", WEB.1), other.replica("ingress", 80)];
     let address = BackendAddress::Remote { agent: (THREE, 7373).into(), ingress_ip: Some(OTHER) };
     let mut routes = RouteTable::clone(&table(&[]));

@@ -7,7 +7,7 @@ const REFUSED: Result<String, ErrorKind> = Err(ErrorKind::ConnectionRefused);
 
 #[test]
 fn ingress_network_reaches_only_ingress_targets() {
-    let Some([node, one, _, three, other, _]) = create_namespaces() else { return };
+    let [node, one, _, three, other, _] = create_namespaces();
     let _replicas = [one.replica("one", 80), one.replica("private", 81), node.replica("host", 22)];
     let mut agent = node.run(Node::start);
     agent.apply(1, &[ONE]);
@@ -36,7 +36,7 @@ fn ingress_network_reaches_only_ingress_targets() {
 
 #[test]
 fn lan_cannot_send_to_ingress_network() {
-    let Some([node, one, _, three, other, client]) = create_namespaces() else { return };
+    let [node, one, _, three, other, client] = create_namespaces();
     node.sh("for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $file; done");
     let forged = Ipv4Addr::new(10, 192, 0, 77);
     client.sh(&format!("ip addr add {forged}/32 dev lo"));
@@ -62,7 +62,7 @@ fn lan_cannot_send_to_ingress_network() {
 
 #[test]
 fn replica_without_default_route_is_reachable_on_internal_network() {
-    let Some([node, one, _, _, other, client]) = create_namespaces() else { return };
+    let [node, one, _, _, other, client] = create_namespaces();
     one.sh("ip route del default");
     let _one = one.replica("one", 80);
     let mut routes = RouteTable::clone(&table(&[ONE]));
@@ -76,7 +76,7 @@ fn replica_without_default_route_is_reachable_on_internal_network() {
 
 #[test]
 fn restarted_agent_keeps_ingress_targets_until_it_has_found_its_containers() {
-    let Some([node, one, _, _, other, _]) = create_namespaces() else { return };
+    let [node, one, _, _, other, _] = create_namespaces();
     let _one = one.replica("one", 80);
     let mut agent = node.run(Node::start);
     agent.apply(1, &[OTHER]);
@@ -93,7 +93,7 @@ fn restarted_agent_keeps_ingress_targets_until_it_has_found_its_containers() {
 
 #[test]
 fn flows_to_replica_are_deleted_when_its_node_goes_down() {
-    let Some([node, _, _, _, other, client]) = create_namespaces() else { return };
+    let [node, _, _, _, other, client] = create_namespaces();
     let mut routes = RouteTable::clone(&table(&[OTHER]));
     routes.ports.insert(DNS, [backend(OTHER, 53)].into());
     let mut agent = node.run(Node::start);

@@ -136,14 +136,12 @@ impl Drop for Namespace {
     }
 }
 
-/// Returns the namespaces of the node, three containers, the other node and the client. Returns
-/// `None` if the test must be skipped.
-fn create_namespaces() -> Option<[Namespace; 6]> {
+/// Returns the namespaces of the node, three containers, the other node and the client.
+fn create_namespaces() -> [Namespace; 6] {
     if let Some(reason) = missing_prerequisite() {
-        assert!(std::env::var_os("CI").is_none(), "CI must test the kernel data plane: {reason}");
-        eprintln!("SKIPPED: the kernel data plane was not tested: {reason}");
-        return None;
+        panic!("this machine cannot test the kernel data plane: {reason}");
     }
+
     let [node, one, two, three, other, client] = std::array::from_fn(|_| Namespace::new());
     node.sh(&format!(
         "echo 1 > /proc/sys/net/ipv4/conf/all/rp_filter; \
@@ -160,7 +158,7 @@ fn create_namespaces() -> Option<[Namespace; 6]> {
     node.attach("docker0", &two, TWO, GATEWAY);
     node.attach("docker0", &three, THREE, GATEWAY);
     node.attach("lan", &client, CLIENT, NODE);
-    Some([node, one, two, three, other, client])
+    [node, one, two, three, other, client]
 }
 
 fn read_greeting(addr: SocketAddr) -> Result<String, ErrorKind> {
@@ -320,7 +318,7 @@ fn has_table(node: &Namespace) -> bool {
 
 #[test]
 fn kernel_data_plane_forwards_drains_and_survives_restart() {
-    let Some([node, one, two, three, other, client]) = create_namespaces() else { return };
+    let [node, one, two, three, other, client] = create_namespaces();
     let _one = one.replica("one", 80);
     let stop_two = two.replica("two", 80);
     let _other = other.replica("other", 80);

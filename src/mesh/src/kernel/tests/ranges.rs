@@ -21,7 +21,7 @@ fn range_table(replicas: &[Ipv4Addr]) -> RouteTable {
 
 #[test]
 fn range_is_forwarded_without_sockets_and_spares_ports_of_other_programs() {
-    let Some([node, one, _, _, other, client]) = create_namespaces() else { return };
+    let [node, one, _, _, other, client] = create_namespaces();
     let _replicas =
         [FIRST, 15_000, LAST, LAST + 1].map(|port| [one.replica("one", port), other.replica("other", port)]);
     let mut agent = node.run(Node::start);
@@ -49,7 +49,7 @@ fn range_is_forwarded_without_sockets_and_spares_ports_of_other_programs() {
 
 #[test]
 fn flow_through_range_waits_for_replica_delays_its_drain_and_moves_on() {
-    let Some([node, one, _, _, other, client]) = create_namespaces() else { return };
+    let [node, one, _, _, other, client] = create_namespaces();
     let [local, remote] = [&one, &other].map(|replica| {
         let socket = replica.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 15_000)).unwrap());
         socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
@@ -80,7 +80,7 @@ fn flow_through_range_waits_for_replica_delays_its_drain_and_moves_on() {
 
 #[test]
 fn range_skips_unreachable_replicas_and_is_reported_if_none_remains() {
-    let Some([node, one, _, _, _, client]) = create_namespaces() else { return };
+    let [node, one, _, _, _, client] = create_namespaces();
     let _one = one.replica("one", LAST);
     let address = BackendAddress::Remote { agent: (OTHER, 7373).into(), ingress_ip: None };
     let unreachable = Backend { address, ..backend(OTHER, FIRST) };
