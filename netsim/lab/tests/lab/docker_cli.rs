@@ -3,8 +3,8 @@
 //! They cover a stack with networks, a secret, a config and a volume, from deployment to complete
 //! removal.
 
-use crate::support::{LabSlot, TIMEOUT, get};
-use netsim_lab::{Lab, LabConfig, image, wait_until};
+use crate::support::{Cluster, SHARED_NODES, TIMEOUT, get};
+use netsim_lab::{image, wait_until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -27,17 +27,16 @@ configs: {motd: {file: ./motd}}
 ";
 const DEPLOY: &str = "stack deploy --detach=false --resolve-image never -c compose.yml st";
 
+const NODES: [usize; SHARED_NODES] = [1, 2, 3];
+
 struct DockerCli {
-    lab: Lab,
+    cluster: Cluster,
     dir: tempfile::TempDir,
-    _slot: LabSlot,
 }
 
 impl DockerCli {
-    fn start(nodes: usize) -> Self {
-        let (slot, peer) = LabSlot::acquire_with_peer();
-        let lab = Lab::up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap();
-        Self { lab, dir: tempfile::tempdir().unwrap(), _slot: slot }
+    fn start() -> Self {
+        Self { cluster: Cluster::shared(), dir: tempfile::tempdir().unwrap() }
     }
 
     fn command(&self, socket: &Path, args: &str) -> (bool, String) {
@@ -51,7 +50,7 @@ impl DockerCli {
     }
 
     fn run(&self, node: usize, args: &str) -> String {
-        let (succeeded, text) = self.command(&self.lab.socket(node), args);
+        let (succeeded, text) = self.command(&self.cluster.lab.socket(node), args);
         assert!(succeeded, "docker {args} on node {node}: {text}");
         text
     }
@@ -59,7 +58,7 @@ impl DockerCli {
     fn wait_for_output(&self, node: usize, args: &str, condition: impl Fn(&str) -> bool) -> String {
         let mut last = String::new();
         let result = wait_until(args, TIMEOUT, || {
-            let (succeeded, text) = self.command(&self.lab.socket(node), args);
+            let (succeeded, text) = self.command(&self.cluster.lab.socket(node), args);
             last = text;
             succeeded && condition(&last)
         });
@@ -77,24 +76,23 @@ fn greeting(node: usize) -> String {
 
 #[test]
 fn stack_deploys_updates_and_is_removed_completely() {
-    let cli = DockerCli::start(2);
+    let cli = DockerCli::start();
     let stack = STACK.replace("IMAGE", &image("1"));
     for (name, content) in [("compose.yml", stack.as_str()), ("token", "hunter2"), ("motd", "hello")] {
         fs::write(cli.dir.path().join(name), content).unwrap();
     }
-    cli.wait_for_output(1, "node ls", |table| table.matches(" Ready ").count() == 2);
     // `lab exec` points `docker` at the agent, or at the engine with `--engine`.
     let lab = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
-        command.arg("--dir").arg(&cli.lab.config.dir).args(args).output().unwrap()
+        command.arg("--dir").arg(&cli.cluster.lab.config.dir).args(args).output().unwrap()
     };
     assert!(lab(&["exec", "2", "docker", "node", "ls"]).status.success());
     let on_engine = lab(&["exec", "--engine", "2", "docker", "node", "ls"]);
     assert!(String::from_utf8_lossy(&on_engine.stderr).contains("not a swarm manager"), "{on_engine:?}");
     cli.run(1, DEPLOY);
-    cli.wait_for_output(2, "stack services st", |table| table.contains("2/2"));
+    cli.wait_for_output(2, "stack services st", |table| table.contains("3/3"));
 
-    for node in [1, 2] {
+    for node in NODES {
         assert!(greeting(node).starts_with("Hello from greeter 1"));
         let id = cli.run(node, "ps -q --filter name=st_web");
         let format = "{{range.Mounts}}{{.Source}}={{.Destination}}={{.RW}};{{end}}";
@@ -111,7 +109,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
         let networks = cli.run(node, &format!("inspect {}", id.trim()));
         assert!(!networks.contains(r#""tasks.st_web""#) && networks.contains(r#""st_back""#), "{networks}");
     }
-    let (succeeded, error) = cli.command(&cli.lab.socket(2), "secret rm st_token");
+    let (succeeded, error) = cli.command(&cli.cluster.lab.socket(2), "secret rm st_token");
     assert!(!succeeded && error.contains("in use by the following service: st_web"), "{error}");
     // Each network is listed once, as the overlay that the stack requested, although a bridge
     // implements it.
@@ -126,13 +124,13 @@ fn stack_deploys_updates_and_is_removed_completely() {
     assert!(greeting(2).starts_with("Hello from greeter 1"));
 
     cli.run(1, "stack rm st");
-    for node in [1, 2] {
+    for node in NODES {
         for list in ["ps -aq", "secret ls -q", "config ls -q", "network ls -q --filter name=st_"] {
             cli.wait_for_output(node, list, str::is_empty);
         }
         // The bridges must also be removed from the engine.
         let bridges = "network ls -q --filter label=peer.network";
-        let gone = || cli.command(&cli.lab.engine_socket(node), bridges) == (true, String::new());
+        let gone = || cli.command(&cli.cluster.lab.engine_socket(node), bridges) == (true, String::new());
         wait_until("no bridge is left", TIMEOUT, gone).unwrap();
     }
 }
@@ -141,8 +139,7 @@ fn stack_deploys_updates_and_is_removed_completely() {
 /// `docker` CLI.
 #[test]
 fn host_network_devices_and_templates_reach_containers() {
-    let cli = DockerCli::start(2);
-    cli.wait_for_output(1, "node ls", |table| table.matches(" Ready ").count() == 2);
+    let cli = DockerCli::start();
     fs::write(cli.dir.path().join("app"), r#"{{.Service.Name}} on {{.Node.Hostname}} {{secret "token"}}"#).unwrap();
     fs::write(cli.dir.path().join("token"), "hunter2").unwrap();
     cli.run(1, "secret create token token");
@@ -153,7 +150,7 @@ fn host_network_devices_and_templates_reach_containers() {
     let flags = flags.split_whitespace().collect::<Vec<_>>().join(" ");
     cli.run(1, &format!("service create -q --name web {flags} {}", image("1")));
     assert!(cli.run(2, "service inspect --pretty web").contains("Networks: host"));
-    for node in [1, 2] {
+    for node in NODES {
         assert!(get(node, 5000).unwrap().starts_with("Hello from greeter 1"), "on the node's own port");
         let id = cli.run(node, "ps -q --filter name=web.");
         let inspected = cli.run(node, &format!("inspect {}", id.trim()));

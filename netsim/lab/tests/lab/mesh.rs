@@ -173,12 +173,12 @@ fn no_request_fails_while_services_scale_and_update_and_agents_restart() {
         LoadScenario::Restart,
         LoadScenario::Lease,
     ];
-    assert_no_request_fails(Cluster::up(3), "1", &selected);
+    assert_no_request_fails(Cluster::shared(), "1", &selected);
 }
 
 #[test]
 fn direct_ports_bypass_ingress_network_and_fail_no_request() {
-    let cluster = Cluster::up(3);
+    let cluster = Cluster::shared();
     let refused = cluster.try_peer(1, &["network", "settings", "--direct-ports", "on"]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("direct ports are not encrypted"), "{refused:?}");
     cluster.peer(1, &["network", "settings", "--encryption", "off", "--direct-ports", "on"]);

@@ -11,6 +11,9 @@ use std::time::Duration;
 
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 
+/// The size of the lab that tests share. See [`Cluster::shared`].
+pub const SHARED_NODES: usize = 3;
+
 /// Returns `PEER_BIN`, or the `peer` binary of this build, which is two levels above the test
 /// binary.
 pub fn peer_binary() -> PathBuf {
@@ -74,8 +77,9 @@ pub fn get(node: usize, port: u16) -> Result<String, http::RequestError> {
 
 pub struct Cluster {
     pub lab: Lab,
-    /// Declared after `lab`, so that it is released after the teardown.
-    slot: LabSlot,
+    /// `None` for the shared lab, which outlives the test. Declared after `lab`, so that it is
+    /// released after the teardown.
+    slot: Option<LabSlot>,
 }
 
 /// One task, as shown by `service ps`.
@@ -104,9 +108,52 @@ impl Cluster {
     /// Like `up`, with a function that starts the lab.
     pub fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Self {
         let (slot, peer) = LabSlot::acquire_with_peer();
-        let cluster = Self { lab: up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap(), slot };
+        let lab = up(LabConfig { nodes, dir: slot.dir.clone(), peer: Some(peer) }).unwrap();
+        let cluster = Self { lab, slot: Some(slot) };
         cluster.wait_ready(1, nodes);
         cluster
+    }
+
+    /// Returns a cluster of three nodes without services, for a test that does no lasting damage.
+    ///
+    /// `scripts/test` starts one lab for all such tests, and names its directory in `PEER_TEST_LAB`.
+    /// Without that variable, the test gets a lab of its own.
+    pub fn shared() -> Self {
+        let Some(dir) = std::env::var_os("PEER_TEST_LAB") else {
+            return Self::up(SHARED_NODES);
+        };
+
+        let cluster = Self { lab: Lab::attach(dir.into()).unwrap(), slot: None };
+        cluster.reset();
+        cluster
+    }
+
+    /// Undoes the changes of earlier tests in the shared lab. These tests may have failed halfway.
+    fn reset(&self) {
+        for node in 1..=SHARED_NODES {
+            if !self.try_peer(node, &["status"]).status.success() {
+                self.lab.start_agent(node, None).unwrap();
+            }
+        }
+        self.wait_ready(1, SHARED_NODES);
+        self.wait_voters(1, SHARED_NODES);
+
+        self.run(
+            1,
+            "set -e
+             for kind in service secret config; do peer $kind ls -q | xargs -r peer $kind rm; done
+             peer network ls --filter scope=swarm --format '{{.Name}}' | grep -vx ingress | xargs -r peer network rm
+             peer network settings --encryption on --direct-ports off
+             peer node ls -q | xargs -n 1 peer node update --availability active",
+        );
+
+        for node in 1..=SHARED_NODES {
+            self.wait_until(1, &format!("node {node} has no container and no bridge of a network"), || {
+                let containers = self.docker(node, &["ps", "-aq"]);
+                let bridges = self.docker(node, &["network", "ls", "-q", "--filter", "label=peer.network"]);
+                containers.is_empty() && bridges.is_empty()
+            });
+        }
     }
 
     pub fn peer(&self, node: usize, args: &[&str]) -> String {
@@ -277,10 +324,14 @@ impl Cluster {
         found.unwrap()
     }
 
-    /// Tears down the lab and checks that it left nothing behind.
+    /// Tears down the lab and checks that it left nothing behind. The shared lab keeps running.
     pub fn tear_down(mut self) {
+        let Some(slot) = &self.slot else {
+            return;
+        };
+
         self.lab.down().unwrap();
-        self.slot.assert_nothing_left();
+        slot.assert_nothing_left();
     }
 }
 

@@ -186,7 +186,7 @@ const PLANNED_CHANGES: &[Check] = checks![changes::no_request_between_services_f
 
 #[test]
 fn tasks_reach_and_resolve_only_their_own_networks() {
-    run(Cluster::up(3), TRAFFIC_AND_NAMES);
+    run(Cluster::shared(), TRAFFIC_AND_NAMES);
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn nodes_follow_manual_changes() {
 
 #[test]
 fn no_request_between_services_fails_during_planned_changes() {
-    run(Cluster::up(3), PLANNED_CHANGES);
+    run(Cluster::shared(), PLANNED_CHANGES);
 }
 
 #[test]
