@@ -174,9 +174,11 @@ fn invariants_hold_when_agents_are_killed_at_random() {
     assert_scenario_passes(Scenario::Kills, None);
 }
 
-/// Starts from the release in `PEER_OLD_BIN`, if that is set.
+/// Replaces each agent with the same binary, which announces one more protocol version, and back.
+/// This covers the negotiation and the restarts, but no difference in code or in formats. Set
+/// `PEER_OLD_BIN` to start from an older binary instead.
 #[test]
-fn invariants_hold_when_agents_are_upgraded_and_downgraded_under_load() {
+fn invariants_hold_when_same_binary_restarts_with_another_protocol_version() {
     assert_scenario_passes(Scenario::Upgrade, std::env::var_os("PEER_OLD_BIN").map(PathBuf::from));
 }
 
