@@ -1,0 +1,340 @@
+"""The programs and privileges that tests need, and their installation.
+
+A test fails if something that it needs is missing. The runner therefore leaves out the tests whose
+needs it cannot meet, and counts them as skipped.
+"""
+
+import functools
+import os
+import platform
+import shutil
+import sys
+from dataclasses import dataclass, field
+from typing import Callable, Optional
+
+from selection import matches
+from shell import ROOT, is_root, output, run, succeeds, target_dir
+
+AXE_VERSION = "4.14.1"
+EXAMPLE_IMAGES = ["nginx", "python", "postgres", "redis", "whoami", "prometheus", "node-exporter"]
+
+
+class Unavailable(Exception):
+    """A need cannot be met on this machine. The message says why."""
+
+
+@dataclass(frozen=True)
+class Need:
+    """Something that the tests which match `tests` cannot run without."""
+
+    name: str
+    tests: list
+    # Programs that must be in PATH, each with its Debian package.
+    programs: dict = field(default_factory=dict)
+    # Runs after the programs are installed. Raises `Unavailable` if it fails.
+    set_up: Optional[Callable] = None
+
+    def applies_to(self, test_id: str) -> bool:
+        return matches(test_id, self.tests)
+
+    def missing_packages(self) -> list:
+        return [package for program, package in self.programs.items() if not shutil.which(program)]
+
+
+def require(condition, reason: str):
+    if not condition:
+        raise Unavailable(reason)
+
+
+@functools.cache
+def update_package_lists() -> bool:
+    return is_root() and shutil.which("apt-get") is not None and run("apt-get", "update", "-qq")
+
+
+def install_packages(packages):
+    """Installs Debian packages if this process is allowed to. The caller checks the result."""
+    if packages and update_package_lists():
+        print(f"Installing {' '.join(packages)}")
+        environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
+        run("sh", "-c", 'apt-get install -y -qq "$@" >/dev/null', "sh", *packages, env=environment)
+
+
+def download_dir(name: str):
+    path = target_dir() / name
+    path.mkdir(exist_ok=True)
+    return path
+
+
+def install_cargo_tool(name: str):
+    """Installs a program from conda-forge, or from its crate if that fails, and adds it to PATH."""
+    prefix = target_dir() / "tools" / name
+    os.environ["PATH"] += f"{os.pathsep}{prefix / 'bin'}"
+
+    if not shutil.which(name) and shutil.which("micromamba"):
+        run("micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge", name)
+    if not shutil.which(name):
+        run("cargo", "install", "--locked", "--root", prefix, name)
+
+    require(shutil.which(name), f"cannot install {name}")
+
+
+def check_root():
+    require(is_root(), "not running as root")
+
+
+def check_namespaces():
+    check_root()
+    require(succeeds("unshare", "--net", "--mount", "true"), "cannot create network namespaces")
+
+
+def check_lint_components():
+    is_installed = succeeds("cargo", "clippy", "--version") and succeeds("cargo", "fmt", "--version")
+    require(is_installed, "run `rustup component add clippy rustfmt`")
+
+
+def check_debian_on_x86():
+    check_root()
+    require(platform.machine() == "x86_64" and shutil.which("apt-get"), "not Debian on x86-64")
+
+
+def fetch_axe():
+    directory = download_dir(f"axe-{AXE_VERSION}")
+    script = directory / "package/axe.min.js"
+
+    if not script.exists():
+        if not shutil.which("npm"):
+            install_packages(["npm"])
+        download = f"timeout 120 npm pack --silent axe-core@{AXE_VERSION} && tar xzf axe-core-*.tgz"
+        require(run("sh", "-c", download, cwd=directory), "cannot download axe-core with npm")
+
+    os.environ["PEER_TEST_AXE"] = str(script)
+
+
+def fetch_promtool():
+    directory = download_dir("promtool")
+    program = shutil.which("promtool") or directory / "usr/bin/promtool"
+
+    # The package is only unpacked, because installing it would start a daemon.
+    if not os.path.exists(program):
+        update_package_lists()
+        download = "timeout 120 apt-get download -qq prometheus && dpkg-deb -x prometheus_*.deb ."
+        require(run("sh", "-c", download, cwd=directory), "cannot download Debian's prometheus")
+
+    os.environ["PROMTOOL"] = str(program)
+
+
+def create_python_environment(name: str, requirements):
+    """Returns a virtual environment with the packages in the file `requirements`."""
+    venv = target_dir() / name
+    installed = venv / "requirements.txt"
+    if installed.exists() and installed.read_text() == requirements.read_text():
+        return venv
+
+    # Debian's python3 needs a separate package to create environments.
+    if not succeeds(sys.executable, "-c", "import ensurepip"):
+        install_packages(["python3-venv"])
+    require(run(sys.executable, "-m", "venv", "--clear", venv), "cannot run `python3 -m venv`")
+
+    install = [venv / "bin/pip", "install", "--quiet", "--no-compile", "-r", requirements]
+    require(run("timeout", "600", *install), f"cannot install {requirements.relative_to(ROOT)}")
+
+    shutil.copy(requirements, installed)
+    return venv
+
+
+def install_swarm_clients():
+    venv = create_python_environment("client-venv", ROOT / "tests/clients/requirements.txt")
+    os.environ["PEER_TEST_VENV"] = str(venv)
+
+
+def build_example_images(names):
+    # The tests would build missing images too, but the downloads would count towards their timeouts.
+    check_root()
+    require(run("scripts/example-images", "build", *names), "scripts/example-images failed")
+
+
+def build_traefik_image():
+    require(shutil.which("micromamba"), "install micromamba")
+    build_example_images(["traefik"])
+
+
+def build_machines():
+    check_root()
+    require(output("scripts/machine", "build", quiet=False), "scripts/machine failed")
+
+
+def fetch_newer_engine():
+    """Unpacks the Docker Engine of Debian unstable, from the mirror that this machine uses."""
+    directory = download_dir("newer-engine")
+    if (directory / "usr/sbin/dockerd").exists():
+        return
+
+    mirrors = output("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian")
+    require(mirrors, "this machine has no Debian mirror")
+    (directory / "sources.list").write_text(f"deb {mirrors.split()[0]} unstable main\n")
+    (directory / "lists/partial").mkdir(parents=True, exist_ok=True)
+
+    apt = [
+        "apt-get",
+        "-qq",
+        f"-oDir::Etc::SourceList={directory}/sources.list",
+        "-oDir::Etc::SourceParts=-",
+        f"-oDir::State::Lists={directory}/lists",
+        f"-oDir::Cache={directory}",
+        "-oAPT::Sandbox::User=root",
+    ]
+    require(run(*apt, "update"), "cannot list the packages of Debian unstable")
+    require(run(*apt, "download", "docker.io", cwd=directory), "cannot download docker.io")
+    require(run("sh", "-c", "dpkg-deb -x docker.io_*.deb .", cwd=directory), "cannot unpack docker.io")
+
+
+def set_up_advisory_audit():
+    if "ADVISORY_DB" not in os.environ:
+        database = "https://github.com/RustSec/advisory-db"
+        is_reachable = succeeds("timeout", "30", "git", "ls-remote", database, "HEAD")
+        require(is_reachable, f"cannot reach {database}; set ADVISORY_DB to a checkout")
+
+    install_cargo_tool("cargo-audit")
+
+
+NEXTEST = Need("cargo-nextest", tests=[], set_up=lambda: install_cargo_tool("cargo-nextest"))
+
+NEEDS = [
+    Need("clippy and rustfmt", tests=["lint/format", "lint/clippy"], set_up=check_lint_components),
+    Need(
+        "network namespaces",
+        tests=[
+            "unit/peer-mesh::kernel::tests::*",
+            "unit/peer-netd::tests::*",
+            "unit/peer-netd::probe::tests::*",
+            "unit/peer-tunnel::tests::*",
+            "bench/peer-netd::*",
+            "bench/tunnel",
+        ],
+        programs={"ip": "iproute2", "nft": "nftables", "iptables": "iptables", "ethtool": "ethtool"},
+        set_up=check_namespaces,
+    ),
+    Need(
+        "root",
+        tests=[
+            "integration/security::process::socket_and_data_directory_*",
+            "integration/security::process::agent_dumps_no_core_*",
+        ],
+        set_up=check_root,
+    ),
+    Need(
+        "the docker CLI",
+        tests=[
+            "unit/peer-api::tests::docker_cli::*",
+            "integration/canary::*",
+            "integration/clients::*",
+            "integration/compose::*",
+            "integration/docker_cli::*",
+            "integration/docker_compat::*",
+            "integration/peer_cli::secrets_and_configs_*",
+            "integration/peer_cli::stack_supports_*",
+            "integration/remote_api::tcp_api_accepts_client_certificate_*",
+            "integration/security::autolock::docker_cli_*",
+            "integration/standby::*_docker_cli",
+        ],
+        programs={"docker": "docker.io"},
+    ),
+    Need("curl", tests=["integration/*"], programs={"curl": "curl"}),
+    Need(
+        "tmux",
+        tests=["unit/peer-cli::top::screen::*", "integration/top::*", "lab/exec::*"],
+        programs={"tmux": "tmux"},
+    ),
+    Need(
+        "Chromium and axe-core",
+        tests=["integration/dashboard::browser::*"],
+        programs={"chromium": "chromium", "chromedriver": "chromium-driver"},
+        set_up=fetch_axe,
+    ),
+    Need("promtool", tests=["integration/dashboard::http::grafana_*"], set_up=fetch_promtool),
+    Need("third-party clients", tests=["integration/clients::*"], set_up=install_swarm_clients),
+    Need(
+        "Debian's packaging tools",
+        tests=["release/*"],
+        programs={
+            "lintian": "lintian",
+            "shellcheck": "shellcheck",
+            "readelf": "binutils",
+            "nft": "nftables",
+            "iptables": "iptables",
+            "curl": "curl",
+        },
+    ),
+    Need("Valgrind", tests=["sim/linearity::*"], programs={"valgrind": "valgrind"}),
+    Need(
+        "real engines",
+        tests=["lab/*", "long/lab-*", "long/*::*", "bench/images::*", "bench/volumes::*"],
+        programs={
+            "dockerd": "docker.io",
+            "docker-registry": "docker-registry",
+            "ip": "iproute2",
+            "iptables": "iptables",
+            "nft": "nftables",
+            "tini": "tini",
+            "curl": "curl",
+            "busybox": "busybox-static",
+            "tcpdump": "tcpdump",
+        },
+        set_up=check_namespaces,
+    ),
+    Need(
+        "the images of the examples",
+        tests=[
+            "lab/book::*",
+            "lab/examples::*",
+            "lab/migrate::*",
+            "lab/volumes::*",
+            "long/examples::*",
+        ],
+        set_up=lambda: build_example_images(EXAMPLE_IMAGES),
+    ),
+    Need("Traefik", tests=["lab/book::*", "lab/examples::traefik_*"], set_up=build_traefik_image),
+    Need(
+        "machines with systemd",
+        tests=["lab/book::*", "lab/install::*", "lab/release_image::*", "lab/ssh::*"],
+        programs={
+            "systemd-nspawn": "systemd-container",
+            "mmdebstrap": "mmdebstrap",
+            "ssh": "openssh-client",
+            "readelf": "binutils",
+        },
+        set_up=build_machines,
+    ),
+    Need("a newer Docker Engine", tests=["long/lab-mixed-engines"], set_up=fetch_newer_engine),
+    Need("a virtual machine", tests=["long/kernel-wireguard"], set_up=check_debian_on_x86),
+    Need(
+        "wireguard-go",
+        tests=["bench/tunnel"],
+        programs={"wireguard-go": "wireguard-go", "iperf3": "iperf3"},
+    ),
+    Need("a C++ compiler", tests=["long/fuzzing"], programs={"c++": "g++"}),
+    Need(
+        "cargo-deny",
+        tests=["long/dependency-policy"],
+        set_up=lambda: install_cargo_tool("cargo-deny"),
+    ),
+    Need("the advisory database", tests=["long/advisories"], set_up=set_up_advisory_audit),
+]
+
+
+def meet(needs) -> dict:
+    """Installs what is missing. Returns the reason for each need that remains unmet, by name."""
+    packages = {package for need in needs for package in need.missing_packages()}
+    install_packages(sorted(packages))
+
+    unmet = {}
+    for need in needs:
+        try:
+            missing = need.missing_packages()
+            require(not missing, f"install these Debian packages: {' '.join(missing)}")
+            if need.set_up:
+                need.set_up()
+        except Unavailable as error:
+            unmet[need.name] = f"cannot run without {need.name}: {error}"
+
+    return unmet
