@@ -13,7 +13,7 @@ permissions:
 jobs:
   lint:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@1.95.0
@@ -21,14 +21,14 @@ jobs:
           components: clippy, rustfmt
       - uses: taiki-e/install-action@v2
         with:
-          tool: cargo-deny,cargo-audit,mdbook
+          tool: cargo-deny,cargo-audit,cargo-nextest,mdbook
       - uses: Swatinem/rust-cache@v2
-      - run: scripts/lint
+      - run: scripts/test lint long/dependency-policy long/advisories long/api-documentation
       - run: mdbook build docs
 
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 360
     # The tests install Debian packages and start Docker Engines in their own network namespaces.
     container:
       image: rust:1.95-bookworm

@@ -1,0 +1,105 @@
+"""Tests of the runner's own decisions: which tests run, and how their results are counted."""
+
+import contextlib
+import io
+import os
+import unittest
+from unittest import mock
+
+import checks
+import main
+import needs
+import nextest
+import suites
+from nextest import PROGRAMS, UNIT, RustTest
+from report import Report, Status
+from selection import Selection, patterns_for_changes
+
+
+class SelectionTest(unittest.TestCase):
+    def test_gate_leaves_out_slow_tests_until_a_change_adds_them(self):
+        unchanged = Selection(requested=[], has_gate=True, added=[])
+        self.assertTrue(unchanged.requires("sim/sweep-40-seeds"))
+        self.assertFalse(unchanged.includes("sim/sweep-200-seeds"))
+
+        added = patterns_for_changes(["src/lease/src/lib.rs"])
+        changed = Selection(requested=[], has_gate=True, added=added)
+        self.assertTrue(changed.includes("sim/sweep-200-seeds"))
+        self.assertFalse(changed.requires("sim/sweep-200-seeds"))
+
+    def test_rule_matches_whole_path_segments(self):
+        self.assertEqual(patterns_for_changes(["src/core-extra/lib.rs", "README.md"]), [])
+
+    def test_changed_lab_test_adds_its_module(self):
+        files = ["netsim/lab/tests/lab/ssh.rs", "netsim/lab/tests/lab/network/names.rs"]
+        self.assertEqual(patterns_for_changes(files), ["lab/network::*", "lab/ssh::*"])
+
+    def test_unit_tier_builds_no_other_tier(self):
+        selection = main.parse_selection(["unit"])
+        self.assertEqual([tier for tier in main.TIERS if selection.touches(tier)], ["unit"])
+
+
+class TierTest(unittest.TestCase):
+    def test_new_ignored_test_is_in_no_tier(self):
+        self.assertTrue(suites.is_in_no_tier(RustTest(UNIT, "peer-core", "slow", is_ignored=True)))
+        self.assertFalse(suites.is_in_no_tier(RustTest(UNIT, "peer-core", "new", is_ignored=False)))
+
+    def test_new_test_binary_is_in_no_tier(self):
+        self.assertTrue(suites.is_in_no_tier(RustTest(PROGRAMS, "peer::new", "a", is_ignored=False)))
+
+    def test_renamed_gate_test_is_reported(self):
+        problems = checks.find_unused_patterns(["lab/renamed::test"])
+        self.assertTrue(any(problem.startswith("lab/exec::* ") for problem in problems))
+
+
+class ResultTest(unittest.TestCase):
+    def setUp(self):
+        self.report = Report()
+        self.test = main.Test("lint/example", check=checks.Check("lint/example", lambda: True))
+
+        silence = contextlib.redirect_stdout(io.StringIO())
+        silence.__enter__()
+        self.addCleanup(silence.__exit__, None, None, None)
+
+    def set_up_with_unmet_need(self, environment):
+        need = needs.Need("luck", [self.test.id], set_up=lambda: needs.require(False, "no luck"))
+        with mock.patch.object(needs, "NEEDS", [need]):
+            with mock.patch.dict(os.environ, environment):
+                self.assertEqual(main.set_up([self.test], self.report), [])
+
+    def test_unmet_need_skips_test(self):
+        self.set_up_with_unmet_need({"CI": ""})
+        self.assertEqual(self.report.totals(), "0 passed, 0 failed, 1 skipped")
+
+    def test_unmet_need_fails_test_in_ci(self):
+        self.set_up_with_unmet_need({"CI": "true"})
+        self.assertEqual(self.report.totals(), "0 passed, 1 failed, 0 skipped")
+
+    def test_added_test_after_deadline_is_skipped(self):
+        self.report.started_at -= main.ADDED_TESTS_DEADLINE_SECS
+        main.run_added([self.test], self.report)
+        self.assertEqual(self.report.totals(), "0 passed, 0 failed, 1 skipped")
+
+    def test_test_without_outcome_fails(self):
+        rust_test = RustTest(UNIT, "peer-core", "lost", is_ignored=False)
+        test = main.Test("unit/lost", rust_test=rust_test, suite=suites.suite_of(rust_test))
+
+        with mock.patch.object(nextest, "run_tests", return_value={}):
+            [result] = main.run_rust_tests([test])
+        self.assertIs(result.status, Status.FAILED)
+
+    def test_junit_report_counts_only_clean_cases_as_passed(self):
+        outcomes = nextest.parse_junit(
+            """<testsuites><testsuite>
+                <testcase classname="a" name="passes" time="1.5"/>
+                <testcase classname="a" name="fails" time="1"><failure/></testcase>
+                <testcase classname="a" name="crashes" time="1"><error/></testcase>
+                <testcase classname="a" name="skips"><skipped/></testcase>
+            </testsuite></testsuites>"""
+        )
+        passed = {name: outcome.passed for (_, name), outcome in outcomes.items()}
+        self.assertEqual(passed, {"passes": True, "fails": False, "crashes": False})
+
+
+if __name__ == "__main__":
+    unittest.main()
