@@ -44,7 +44,7 @@ TIERS = ["lint", "unit", "integration", "release", "sim", "lab", "long", "bench"
 
 # The time in which the fixed tests of the gate should run on two cores, without set-up and builds.
 # If the gate exceeds it, make tests faster or move them to `selection.NOT_IN_GATE`.
-GATE_BUDGET_SECS = 15 * 60
+GATE_BUDGET_SECS = 25 * 60
 
 # After this time, the gate starts no more of the tests that changed files have added. A change to
 # many crates would otherwise exceed the time limit of a CI job.

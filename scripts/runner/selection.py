@@ -34,7 +34,9 @@ NOT_IN_GATE = [
     "integration/demo_command::tour_*",
     "integration/security::floods::*",
     "integration/security::request_limits::*",
+    "sim/linearity::*",
     "sim/model::*",
+    "sim/simulator::removed_nodes_and_names_*",
     "sim/sweep-200-seeds",
 ]
 
@@ -83,8 +85,12 @@ RULES = [
         tests=["unit/*", "sim/*", "lab/faults::*", "lab/canary::*"],
     ),
     Rule(
-        paths=["netsim/src", "netsim/tests"],
+        paths=["src/model", "netsim/src", "netsim/tests"],
         tests=["sim/*"],
+    ),
+    Rule(
+        paths=["src/network", "src/routing", "src/worker"],
+        tests=["sim/linearity::*"],
     ),
     Rule(
         paths=["src/api", "src/api-types", "src/compose"],
