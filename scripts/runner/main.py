@@ -35,7 +35,7 @@ import nextest
 from checks import CHECKS, Check
 from labs import LabError
 from report import Report, Result, Status, format_duration
-from selection import Selection, patterns_for_changes
+from selection import Selection, matches, patterns_for_changes
 from shell import target_dir
 from suites import SUITES, Suite, suite_of
 
@@ -244,9 +244,14 @@ def main(arguments) -> int:
         report.add(Result("build", Status.FAILED))
         print_summary(report, commit, gate_seconds=0)
         return 1
-    if not tests:
-        print("error: no test matches; `scripts/test --list full` prints all ids", file=sys.stderr)
-        return 2
+
+    # A misspelled pattern must not pass unnoticed beside one that matches.
+    for pattern in selection.requested:
+        if not any(matches(test.id, [pattern]) for test in tests):
+            hint = "`scripts/test --list full` prints all ids"
+            print(f"error: no test matches {pattern}; {hint}", file=sys.stderr)
+            return 2
+
     if "--list" in arguments:
         print("\n".join(test.id for test in tests))
         return 0
