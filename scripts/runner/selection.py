@@ -64,7 +64,7 @@ RULES = [
         ],
     ),
     Rule(
-        paths=["src/engine", "src/worker", "src/api/src/volumes", "src/api/src/images"],
+        paths=["src/engine", "src/executor", "src/api/src/volumes", "src/api/src/images"],
         tests=[
             "lab/engine_conformance::*",
             "lab/volumes::*",
@@ -89,7 +89,7 @@ RULES = [
         tests=["sim/*"],
     ),
     Rule(
-        paths=["src/network", "src/routing", "src/worker"],
+        paths=["src/network", "src/routing", "src/executor"],
         tests=["sim/linearity::*"],
     ),
     Rule(

@@ -634,8 +634,8 @@ impl Core {
         }
     }
 
-    fn on_worker(&mut self, output: peer_worker::Output, now: Now) {
-        use peer_worker::Output;
+    fn on_worker(&mut self, output: peer_executor::Output, now: Now) {
+        use peer_executor::Output;
         match output {
             Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
             Output::Status(status) => self.local.queue_status(status),

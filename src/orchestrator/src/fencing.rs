@@ -1,6 +1,6 @@
 //! The leader's side of fencing for at-most-once tasks.
 //!
-//! Nodes send periodic permit requests that list their tasks (see `fencing` in `peer-worker`). The
+//! Nodes send periodic permit requests that list their tasks (see `fencing` in `peer-executor`). The
 //! leader uses them to track which task of each slot may be running.
 //!
 //! Invariant: while a task may be running, no other task of its slot receives a permit.

@@ -7,9 +7,9 @@
 
 use crate::cluster::ClusterState;
 use crate::outbox::Outbox;
+use peer_executor::Worker;
 use peer_model::ids::TaskId;
 use peer_model::time::{MonoTime, Now};
-use peer_worker::Worker;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

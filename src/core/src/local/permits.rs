@@ -6,11 +6,11 @@
 use crate::cluster::ClusterState;
 use crate::disk;
 use crate::outbox::Outbox;
+use peer_executor::Worker;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::record::Term;
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::{Message, PermitRequest};
-use peer_worker::Worker;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

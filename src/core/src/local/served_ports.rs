@@ -2,11 +2,11 @@
 //! before it counts as running.
 
 use crate::multiset::Multiset;
+use peer_executor::{ReadinessPorts, ServedPorts};
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::spec::PublishedPort;
 use peer_model::task::{Task, TaskPhase};
 use peer_store::Store;
-use peer_worker::{ReadinessPorts, ServedPorts};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The served ports of all live tasks in the cluster. Most tasks of a service have the same ports,

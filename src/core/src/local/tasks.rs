@@ -11,6 +11,7 @@ use crate::cluster::{SpecCache, StoreExt};
 use crate::io::Notice;
 use crate::outbox::Outbox;
 use peer_crypto::Keyring;
+use peer_executor::{Assignment, Worker};
 use peer_model::engine::ContainerOwner;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -20,7 +21,6 @@ use peer_model::spec::PublishMode;
 use peer_model::task::TaskStatus;
 use peer_model::time::{MonoTime, Now};
 use peer_store::Store;
-use peer_worker::{Assignment, Worker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

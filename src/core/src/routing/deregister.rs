@@ -10,6 +10,7 @@
 use super::Routes;
 use crate::cluster::{ClusterState, Members};
 use crate::outbox::Outbox;
+use peer_executor::Worker;
 use peer_membership::Member;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits;
@@ -18,7 +19,6 @@ use peer_model::record::{Key, LogId, Record};
 use peer_model::time::{MonoTime, Now};
 use peer_model::wire::message::Message;
 use peer_store::Store;
-use peer_worker::Worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;

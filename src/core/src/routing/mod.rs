@@ -13,6 +13,7 @@ use crate::cluster::{ClusterState, Members, StoreExt};
 use crate::io::Effect;
 use crate::outbox::Outbox;
 use network::{NetworkRoutes, NetworkUpdate};
+use peer_executor::Worker;
 use peer_model::canary::Canary;
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
@@ -26,7 +27,6 @@ use peer_network::table::Target;
 use peer_network::{Change, NetworkTable};
 use peer_routing::{CanaryTraffic, Endpoint, Port, PortConflicts, Router, ServicePorts, Subnets};
 use peer_store::Store;
-use peer_worker::Worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
