@@ -2,10 +2,10 @@
 
 use peer_api::agent_handle::{ACTOR, AgentHandle};
 use peer_core::io::{AdmissionError, Candidate, Request, RequestError};
+use peer_io_util::log_names;
 use peer_model::audit::Actor;
 use peer_model::ids::TokenId;
 use peer_model::trust::Role;
-use peer_runtime::log_names;
 use peer_transport::{JoinApproval, JoinAttempt, JoinRejection, JoinService};
 use std::sync::Arc;
 

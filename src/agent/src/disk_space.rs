@@ -5,8 +5,8 @@
 use peer_api::agent_handle::AgentHandle;
 use peer_engine::docker::EngineRoot;
 use peer_engine::{AnyEngine, DockerEngine};
+use peer_io_util::clock::aligned_interval;
 use peer_model::disk::DiskSpace;
-use peer_runtime::clock::aligned_interval;
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};

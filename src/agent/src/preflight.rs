@@ -91,7 +91,7 @@ mod tests {
     use crate::StartOptions;
     use crate::options::tests::options;
     use peer_identity::Identity;
-    use peer_runtime::clock::wall;
+    use peer_io_util::clock::wall;
 
     /// An existing node must be able to start while its engine is restarting.
     #[tokio::test]

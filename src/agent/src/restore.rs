@@ -57,7 +57,7 @@ impl Restore {
         let error =
             |reason: String, hint| StartError { reason: format!("--restore {}: {reason}", path.display()), hint };
         // New revisions must get later timestamps than the restored ones.
-        if backup.created.0.saturating_sub(peer_runtime::clock::wall().0) > MAX_CLOCK_DRIFT.as_millis() as u64 {
+        if backup.created.0.saturating_sub(peer_io_util::clock::wall().0) > MAX_CLOCK_DRIFT.as_millis() as u64 {
             let reason = format!("the backup is from the future ({})", backup.created.rfc3339());
             return Err(error(reason, "correct this machine's clock").into());
         }

@@ -159,7 +159,7 @@ pub struct Api {
     /// The volumes whose transfer this node is coordinating.
     pub(crate) transfers: NameLocks,
     pub(crate) recent_reads: RecentReads,
-    pub(crate) refusal_log: std::sync::Mutex<peer_runtime::log_throttle::LogThrottle>,
+    pub(crate) refusal_log: std::sync::Mutex<peer_io_util::log_throttle::LogThrottle>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -208,7 +208,7 @@ impl Api {
 }
 
 fn wall_time() -> peer_model::time::WallTime {
-    peer_runtime::clock::Clock::new().now().wall
+    peer_io_util::clock::Clock::new().now().wall
 }
 
 /// A Docker API version, such as 1.47.

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use peer_cli::colours_enabled;
-use peer_runtime::log_names;
+use peer_io_util::log_names;
 use std::io::{self, IsTerminal, Write};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;

@@ -12,8 +12,8 @@
 use super::runner::Shared;
 use super::{ChangeStream, Engine};
 use futures_util::StreamExt;
+use peer_io_util::clock::aligned_interval;
 use peer_model::engine::{EngineEvent, EngineInfo, LastListing, ObservedContainer, OpError, OpId};
-use peer_runtime::clock::aligned_interval;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;

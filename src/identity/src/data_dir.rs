@@ -502,7 +502,7 @@ fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_runtime::clock::wall;
+    use peer_io_util::clock::wall;
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().permissions().mode() & 0o777

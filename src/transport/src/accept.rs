@@ -10,7 +10,7 @@ use super::duplicates::{self, Instance};
 use super::state::{MAX_HANDSHAKES, NetState};
 use super::{dial, join_server, quic_config, tls};
 use peer_identity::{Credential, Untrusted};
-use peer_runtime::conn_limit::ConnectionSlot;
+use peer_io_util::conn_limit::ConnectionSlot;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, Incoming};
 use std::net::SocketAddr;

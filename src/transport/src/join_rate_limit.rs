@@ -3,7 +3,7 @@
 //! A source with too many failures is blocked for a while, even if it then sends the correct
 //! secret. Further guesses therefore reveal nothing.
 
-use peer_runtime::conn_limit::source_network;
+use peer_io_util::conn_limit::source_network;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;

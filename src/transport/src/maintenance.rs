@@ -5,7 +5,7 @@ use super::links::Link;
 use super::state::NetState;
 use super::{close_reason, port_probe};
 use bytes::Bytes;
-use peer_runtime::clock::aligned_interval;
+use peer_io_util::clock::aligned_interval;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};

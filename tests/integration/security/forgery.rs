@@ -112,7 +112,7 @@ impl Attacker {
 /// clock skew.
 fn next_timestamp() -> Hlc {
     static CALLS: AtomicU64 = AtomicU64::new(0);
-    let now = peer_runtime::clock::wall();
+    let now = peer_io_util::clock::wall();
     let minutes = CALLS.fetch_add(1, Ordering::Relaxed);
     Hlc::new(peer_model::time::WallTime(now.0 + (60 + minutes) * 60 * 1_000), 0)
 }

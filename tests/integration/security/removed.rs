@@ -8,6 +8,7 @@ use crate::support::wait_until;
 use peer_core::io::Request;
 use peer_crypto::{ClusterSecret, Keyring};
 use peer_identity::Identity;
+use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::node::{Availability, NodeSpec};
 use peer_model::object::ObjectKind;
@@ -15,7 +16,6 @@ use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
 use peer_model::trust::Role;
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
-use peer_runtime::clock::wall;
 use quinn::ConnectionError;
 use std::net::SocketAddr;
 

@@ -134,7 +134,7 @@ async fn replayed_message_does_not_undo_later_write() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2) = start_pair(dir.path()).await;
     let member = start_transport_only(node1.try_join(&node1.token().await).await.unwrap().identity);
-    let (id, hlc) = (node2.id(), Hlc::new(peer_runtime::clock::wall(), 0));
+    let (id, hlc) = (node2.id(), Hlc::new(peer_io_util::clock::wall(), 0));
     let first = Message::Push { records: vec![node_spec_record(id, member.id(), 1, Availability::Drain, hlc)] };
     let send = |message: &Message| member.net.send(node1.id(), node1.agent.addr, codec::encode(message), false);
     send(&first);

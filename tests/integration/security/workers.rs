@@ -6,6 +6,7 @@ use crate::support::cli::{CliCommand, wait_for_output};
 use crate::support::net::Node;
 use crate::support::wait_until;
 use peer_core::io::Request;
+use peer_io_util::clock::wall;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::record::{Hlc, Key, LogId, Record, Stamp, Term, Value};
@@ -14,7 +15,6 @@ use peer_model::trust::{Admission, Role};
 use peer_model::voter_set::{VoterSet, VoterSetId};
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, MemberEntry, MemberState, Message, Scope, VersionVector};
-use peer_runtime::clock::wall;
 use serde_json::json;
 use std::path::Path;
 

@@ -2,10 +2,10 @@
 
 use super::{TIMEOUT, wait_until_blocking};
 use peer_identity::{Credential, Enrollment, Identity, PrivateKeys, node_id_from_key, random};
+use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::wire::codec;
-use peer_runtime::clock::wall;
 use peer_transport::{JoinRejection, JoinService, Net, NetConfig, NetEvent, Timing};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint};

@@ -3,10 +3,10 @@
 use crate::support::TIMEOUT;
 use crate::support::net::*;
 use peer_identity::{DataDir, Token, TokenError};
+use peer_io_util::clock::wall;
 use peer_model::ids::NodeId;
 use peer_model::trust::Role;
 use peer_model::wire::message::{MemberEntry, MemberState};
-use peer_runtime::clock::wall;
 use peer_transport::{JoinApproval, JoinAttempt, JoinError, JoinOutcome, JoinParams, JoinRejection, JoinService, join};
 use quinn::ConnectionError;
 use std::net::{SocketAddr, UdpSocket};

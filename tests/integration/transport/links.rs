@@ -4,9 +4,9 @@
 use crate::support::net::*;
 use crate::support::{TIMEOUT, wait_until};
 use peer_identity::Identity;
+use peer_io_util::clock::wall;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::trust::Role;
-use peer_runtime::clock::wall;
 use peer_transport::{NetConfig, NetEvent};
 use quinn::{ConnectionError, VarInt};
 use std::collections::BTreeSet;

@@ -2,8 +2,8 @@
 
 use crate::support::net::{Node, founder, member_of, reject_all_joins, start, start_with};
 use peer_identity::{Identity, Token};
+use peer_io_util::clock::wall;
 use peer_model::wire::version::VersionRange;
-use peer_runtime::clock::wall;
 use peer_transport::JoinParams;
 use std::sync::Arc;
 

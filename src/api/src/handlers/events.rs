@@ -105,7 +105,7 @@ async fn load_history<'a>(
     path: &str,
     params: &EventParams,
 ) -> Result<StreamStart<'a>, ApiError> {
-    let now = peer_runtime::clock::wall().0.saturating_mul(1_000_000);
+    let now = peer_io_util::clock::wall().0.saturating_mul(1_000_000);
     let since = params.since.unwrap_or(0);
     let engine_history = match engine {
         Some(engine) => fetch_engine_history(engine, engine_request(path, params, since, Some(now))?).await,
@@ -250,7 +250,7 @@ enum EngineStream {
 
 impl EngineStream {
     fn disconnected() -> Self {
-        Self::Disconnected { since: peer_runtime::clock::wall().0, retry_at: Instant::now() + RECONNECT_DELAY }
+        Self::Disconnected { since: peer_io_util::clock::wall().0, retry_at: Instant::now() + RECONNECT_DELAY }
     }
 }
 
@@ -396,7 +396,7 @@ impl EventForwarder {
 }
 
 fn time_until(until: u64) -> Duration {
-    let now = peer_runtime::clock::wall().0.saturating_mul(1_000_000);
+    let now = peer_io_util::clock::wall().0.saturating_mul(1_000_000);
     Duration::from_nanos(until.saturating_sub(now))
 }
 

@@ -2,9 +2,9 @@
 
 use super::{LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, merge};
 use peer_engine::{AnyEngine, Engine};
+use peer_io_util::clock::wall;
 use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::ids::TaskId;
-use peer_runtime::clock::wall;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,13 +3,13 @@
 use super::scrape::{Scrape, labels};
 use peer_api::Snapshot;
 use peer_core::view::{HealthView, ServiceView};
+use peer_io_util::clock::wall;
 use peer_mesh::{MeshView, PortView};
 use peer_model::disk::DiskSpace;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::task::TaskPhase;
 use peer_model::trust::Role;
-use peer_runtime::clock::wall;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use std::collections::BTreeMap;

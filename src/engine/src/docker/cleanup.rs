@@ -7,10 +7,10 @@
 use super::image_ledger::DownloadedImage;
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
 use bollard::query_parameters::{ListContainersOptionsBuilder, RemoveImageOptionsBuilder};
+use peer_io_util::clock::wall;
 use peer_model::disk::DiskSpace;
 use peer_model::engine::OpError;
 use peer_model::time::WallTime;
-use peer_runtime::clock::wall;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;

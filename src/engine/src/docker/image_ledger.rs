@@ -8,10 +8,10 @@
 
 use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
 use bollard::query_parameters::ListImagesOptionsBuilder;
+use peer_io_util::clock::wall;
 use peer_model::engine::OpError;
 use peer_model::image::ImageRef;
 use peer_model::time::WallTime;
-use peer_runtime::clock::wall;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -14,11 +14,11 @@ mod upstream;
 
 use hickory_proto::op::ResponseCode;
 use message::{Protocol, Request, read_frame, write_frame};
+use peer_io_util::accept_loop::accept;
+use peer_io_util::conn_limit::ConnectionLimiter;
 use peer_linux::namespace::Namespace;
 use peer_network::NetworkTable;
 use peer_network::dns::{Answer, TTL, answer};
-use peer_runtime::accept_loop::accept;
-use peer_runtime::conn_limit::ConnectionLimiter;
 use rand::seq::IndexedRandom;
 use std::collections::BTreeMap;
 use std::io;
