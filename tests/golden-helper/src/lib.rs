@@ -23,7 +23,7 @@ const ADVICE: &str = "Other releases of peer depend on this format. Extend it as
 
 /// Returns the path of a file in `tests/golden`.
 pub fn path(file_name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden").join(file_name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../golden").join(file_name)
 }
 
 /// Runs `compare` against a golden file. Each file belongs to one test.
